@@ -259,7 +259,7 @@ bench: image test-deps
 	$(call install,nginx-light wrk dnsperf crun)
 	cargo build $(PROGRAMS) -p podium-sim
 	cargo build --profile $(BUILD_PROFILE) --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
-	--example serve --example serve_names --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
+	--example serve --example serve_dns --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
 	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 

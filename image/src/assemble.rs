@@ -8,16 +8,16 @@ use anyhow::{Context, Result, bail};
 use podium_init::os_image::{Manifest, OsVersion, STORE_LEVEL};
 use podium_init::{config, sealing};
 
-use crate::built::PACKAGES;
+use crate::built_image::PACKAGES;
 use crate::bytes::sha256_hex;
+use crate::cpio::{self, Node};
 use crate::deb::{self, Tree};
 use crate::fetch::{self, FetchError};
-use crate::initramfs::{self, Contents, Effort};
+use crate::initramfs::{self, CompressionLevel, Contents};
 use crate::lock::{Lock, Role};
-use crate::newc::{self, Node};
-use crate::release::{build_id, os_release, podium_release};
+use crate::os_release::{build_id, os_release, podium_release};
 use crate::secure_boot::Signer;
-use crate::{Variant, disk, modules, template, uki};
+use crate::{Variant, disk, ext4_template, modules, uki};
 
 /// As Debian calls it.
 const ARCHITECTURE: &str = "amd64";
@@ -106,18 +106,19 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         node: &program(options, "node")?,
         shim: &program(options, "shim")?,
         modules: &modules,
-        template: &template::make(&options.out)?,
+        template: &ext4_template::make(&options.out)?,
         certificates: &certificates(&certificate_package)?,
         boot_manager,
         os_release: &os_release,
         more: &own_files(options, boot_manager, &enrolment)?,
     });
-    let build = build_id(&[stub, kernel, command_line.as_bytes(), &newc::write(&tree)]);
+    let build = build_id(&[stub, kernel, command_line.as_bytes(), &cpio::write(&tree)]);
     let release = podium_release(version, build, uname, built);
     tree.insert("etc/podium-release".to_owned(), Node::File(0o644, release.into_bytes()));
-    let initramfs = initramfs::pack(&tree, Effort::Great).context("compressing the initramfs")?;
+    let initramfs =
+        initramfs::pack(&tree, CompressionLevel::Great).context("compressing the initramfs")?;
     let drivers = modules.files.keys().chain(modules.packed.keys()).cloned().chain(built_in);
-    let uki = uki::assemble(&uki::Parts {
+    let uki = uki::assemble(&uki::UkiSections {
         stub,
         manifest: &Manifest {
             version,
@@ -168,9 +169,9 @@ fn own_files(
     let mut loader = disk::loader_files(boot_manager);
     loader.extend(enrolment.clone());
     let esp = disk::esp(&loader, &[1; 32], variant.hardware.esp_bytes())?;
-    files.insert("lib/podium/esp.template".to_owned(), template::pack(&esp));
+    files.insert("lib/podium/esp.template".to_owned(), ext4_template::pack(&esp));
     for volume in podium_init::ext4::VOLUMES {
-        let template = template::make_volume(&options.out, volume)?;
+        let template = ext4_template::make_volume(&options.out, volume)?;
         files.insert(format!("lib/podium/{}", volume.name), template);
     }
     if let Some(signer) = &variant.signer {

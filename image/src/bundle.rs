@@ -18,8 +18,8 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 
-use crate::built::{Built, new_folder};
-use crate::{sums, tool};
+use crate::built_image::{BuiltImage, new_folder};
+use crate::{checksums, host_tools};
 
 const IMAGE: &str = "image";
 const CONTAINERS: &str = "containers";
@@ -31,7 +31,7 @@ const LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"]
 #[derive(Debug)]
 pub struct Options {
     /// The operating system.
-    pub image: Built,
+    pub image: BuiltImage,
     /// `podium`.
     pub program: PathBuf,
     /// Files as for `kubectl apply`.
@@ -42,7 +42,7 @@ pub struct Options {
 
 /// The containers' images of a bundle.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Named {
+pub struct ImageReferences {
     /// All of them.
     pub images: BTreeSet<String>,
     /// Those for which a pod asks its registry even so, by its pull policy.
@@ -69,8 +69,8 @@ impl Bundle {
         options: &Options,
         local: impl Fn(&str) -> Option<String>,
         out: &Path,
-    ) -> anyhow::Result<Named> {
-        let (mut named, mut texts) = (Named::default(), Vec::new());
+    ) -> anyhow::Result<ImageReferences> {
+        let (mut named, mut texts) = (ImageReferences::default(), Vec::new());
         named.images.extend(options.also.iter().map(|name| with_tag(name)));
         for file in &options.manifests {
             let text = fs::read_to_string(file).with_context(|| file.display().to_string())?;
@@ -87,7 +87,7 @@ impl Bundle {
             }
             options.image.copy_to(&out.join(IMAGE))?;
             fs::copy(&options.program, out.join("podium"))?;
-            sums::write(out)
+            checksums::write(out)
         })?;
         Ok(named)
     }
@@ -95,7 +95,7 @@ impl Bundle {
     /// Whether a folder is meant to be one.
     #[must_use]
     pub fn is_in(folder: &Path) -> bool {
-        folder.join(sums::SUMS).is_file() && folder.join(IMAGE).is_dir()
+        folder.join(checksums::SUMS).is_file() && folder.join(IMAGE).is_dir()
     }
 
     /// Reads all of it.
@@ -104,14 +104,14 @@ impl Bundle {
     /// It is none, or a file is missing or not what it was.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
         ensure!(Self::is_in(folder), "{} is no folder of `podium bundle`", folder.display());
-        sums::check(folder)?;
+        checksums::check(folder)?;
         let part = |name| Some(folder.join(name)).filter(|path| path.exists());
         let image = folder.join(IMAGE);
         Ok(Self { image, containers: part(CONTAINERS), manifests: part(MANIFESTS) })
     }
 }
 
-impl Named {
+impl ImageReferences {
     fn read(&mut self, manifests: &str) -> anyhow::Result<()> {
         let documents: Vec<Value> = serde_saphyr::from_multiple(manifests)
             .map_err(|error| anyhow::anyhow!("{}", error.without_snippet()))?;
@@ -162,7 +162,7 @@ fn copy(name: &str, local: Option<String>, layout: &Path) -> anyhow::Result<()> 
     // From inside: skopeo would take a colon in the folder's path for the beginning of the name.
     fs::create_dir_all(layout)?;
     skopeo.current_dir(layout).arg(local.unwrap_or_else(|| format!("docker://{name}")));
-    tool::run("skopeo", skopeo.arg(format!("oci:.:{name}")))
+    host_tools::run("skopeo", skopeo.arg(format!("oci:.:{name}")))
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ spec: {jobTemplate: {spec: {template: {spec: {
 kind: List
 items: [{spec: {containers: [{image: 'app:1'}]}}, {kind: ConfigMap, data: {image: none}}]
 ";
-        let mut named = Named::default();
+        let mut named = ImageReferences::default();
         named.read(manifests).expect("YAML");
         let all = ["app:1", "data:2", "host:5000/first:latest", "pinned@sha256:00", "tool:latest"];
         assert_eq!(Vec::from_iter(&named.images), all);

@@ -8,11 +8,11 @@
 use anyhow::Context as _;
 use podium_init::os_image::{Manifest, OsVersion, sections};
 
-use crate::initramfs::{self, Effort};
-use crate::newc::{self, Node, Tree};
-use crate::release::{build_id, built, os_release, podium_release};
+use crate::cpio::{self, Node, Tree};
+use crate::initramfs::{self, CompressionLevel};
+use crate::os_release::{build_id, built, os_release, podium_release};
 use crate::secure_boot::Signer;
-use crate::uki::{self, Parts};
+use crate::uki::{self, UkiSections};
 
 pub mod faulty;
 
@@ -26,14 +26,14 @@ pub struct Change {
     /// The machine's root file system, if it is another one. [`root`] gives what an image has.
     pub root: Option<Tree>,
     /// What is spoiled, if anything is.
-    pub damage: Option<Damage>,
+    pub damage: Option<Corruption>,
     /// Who signs it; the signature of the image before is none for this one.
     pub signer: Option<Signer>,
 }
 
 /// Damage that no check finds, because the image was made with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Damage {
+pub enum Corruption {
     /// The initramfs does not unpack.
     Initramfs,
 }
@@ -53,10 +53,10 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
         (path.to_owned(), Node::File(0o644, text.clone().into_bytes()))
     };
     let mut initramfs = match &change.root {
-        Some(root) => initramfs::pack(root, Effort::Small)?,
+        Some(root) => initramfs::pack(root, CompressionLevel::Small)?,
         None => section(".initrd")?.to_vec(),
     };
-    if change.damage == Some(Damage::Initramfs) {
+    if change.damage == Some(Corruption::Initramfs) {
         // Behind the head by which the kernel knows how it is compressed.
         initramfs.iter_mut().skip(4).take(512).for_each(|byte| *byte = !*byte);
     }
@@ -66,8 +66,8 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs]);
     let release = podium_release(change.version, build, uname, built);
     let files = [("etc/os-release", &os_release), ("etc/podium-release", &release)];
-    initramfs.extend(newc::write(&files.map(file).into()));
-    uki::assemble(&Parts {
+    initramfs.extend(cpio::write(&files.map(file).into()));
+    uki::assemble(&UkiSections {
         stub,
         manifest: &Manifest { version: change.version, build: Some(build), ..known },
         command_line: command_line.trim_end(),
@@ -85,7 +85,7 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
 /// `uki` is no image of Podium.
 pub fn root(uki: &[u8]) -> anyhow::Result<Tree> {
     let archive = zstd::decode_all(section(uki, ".initrd")?).context("decompressing it")?;
-    Ok(newc::read(&archive)?)
+    Ok(cpio::read(&archive)?)
 }
 
 pub(crate) fn section<'a>(uki: &'a [u8], name: &str) -> anyhow::Result<&'a [u8]> {
@@ -102,7 +102,7 @@ mod tests {
 
     fn image(stub: &[u8], initramfs: &[u8]) -> Vec<u8> {
         let version = "0.1.0".parse().expect("a version");
-        uki::assemble(&Parts {
+        uki::assemble(&UkiSections {
             stub,
             manifest: &Manifest { version, architecture: "amd64".into(), ..Manifest::default() },
             command_line: "quiet",
@@ -122,7 +122,7 @@ mod tests {
         let tree: Tree = [("init", "one"), ("node", "two")]
             .map(|(path, text)| (path.to_owned(), file(text)))
             .into();
-        let uki = image(&stub, &initramfs::pack(&tree, Effort::Small).expect("packed"));
+        let uki = image(&stub, &initramfs::pack(&tree, CompressionLevel::Small).expect("packed"));
         let mut other = root(&uki).expect("its root");
         assert_eq!(other, tree);
         other.remove("init");
@@ -130,7 +130,7 @@ mod tests {
         let change = Change { root: Some(other.clone()), ..Change::default() };
         let derived = derive(&uki, &stub, &change).expect("derived");
         let initramfs = section(&derived, ".initrd").expect("a section");
-        let packed = initramfs::pack(&other, Effort::Small).expect("packed");
+        let packed = initramfs::pack(&other, CompressionLevel::Small).expect("packed");
         assert!(initramfs.starts_with(&packed));
         let said = Manifest::read(&derived).expect("an image").contents;
         let digest = <sha2::Sha256 as sha2::Digest>::digest(initramfs);
@@ -168,7 +168,7 @@ mod tests {
         let initramfs = of(&derived, ".initrd");
         assert!(initramfs.starts_with("an archive\x00\x00070701"), "{initramfs}");
         assert!(initramfs.contains("version=0.2.0\nkernel=6.12\nbuilt=7\n"));
-        let damage = Some(Damage::Initramfs);
+        let damage = Some(Corruption::Initramfs);
         let damaged = derive(&uki, &stub, &Change { damage, ..change }).expect("derived");
         assert!(!of(&damaged, ".initrd").contains("an archive"));
         let sums = |image: &[u8]| Manifest::read(image).expect("an image").contents;

@@ -10,7 +10,7 @@ use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
 use podium_init::os_image::OsVersion;
-use podium_init::slots::{Tries, file_name};
+use podium_init::slots::{BootCounter, file_name};
 use sha2::{Digest, Sha256};
 
 /// The EFI system partition's type (UEFI 2.10, table 5.7).
@@ -63,7 +63,7 @@ pub type EspFiles<'a> = BTreeMap<String, &'a [u8]>;
 /// counts boots.
 pub fn esp_files<'a>(version: OsVersion, uki: &'a [u8], boot_manager: &'a [u8]) -> EspFiles<'a> {
     let mut files = loader_files(boot_manager);
-    files.insert(format!("EFI/Linux/{}", file_name(version, Some(Tries::NEW))), uki);
+    files.insert(format!("EFI/Linux/{}", file_name(version, Some(BootCounter::NEW))), uki);
     files
 }
 

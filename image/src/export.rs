@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 
 use crate::disk::{self, EspFiles};
-use crate::tool;
+use crate::host_tools;
 
 /// When every medium says that it was made: 2020-01-01.
 const ISO_SECONDS: &str = "1577836800";
@@ -47,13 +47,13 @@ pub fn disk(
     );
     let folder = tempfile::tempdir_in(out.parent().unwrap_or(Path::new(".")))?;
     let copy = folder.path().join("disk.raw");
-    tool::copy_sparse(raw, &copy)?;
+    host_tools::copy_sparse(raw, &copy)?;
     File::options().write(true).open(&copy)?.set_len(bytes)?;
     config.map(|config| disk::put_config(&copy, config)).transpose()?;
     let convert = |options: &[&str]| {
         let mut command = Command::new("qemu-img");
         command.args(["convert", "-f", "raw", "-O"]).args(options).args([&copy, out]);
-        tool::run("qemu-utils", &mut command)
+        host_tools::run("qemu-utils", &mut command)
     };
     match format {
         Format::Raw => fs::rename(&copy, out).with_context(|| out.display().to_string()),
@@ -62,9 +62,9 @@ pub fn disk(
         Format::Vmdk => convert(&["vmdk", "-o", "subformat=streamOptimized"]),
         Format::Gce => {
             let mut command = Command::new("tar");
-            command.args(tool::TAR_ALIKE);
+            command.args(host_tools::TAR_ALIKE);
             command.args(["--format=oldgnu", "-Sczf"]).arg(out).arg("-C").arg(folder.path());
-            tool::run("tar", command.arg("disk.raw"))
+            host_tools::run("tar", command.arg("disk.raw"))
         }
     }
 }
@@ -103,5 +103,5 @@ pub fn iso(
     command.args(["-partition_offset", "16"]);
     command.args(["-append_partition", "2", "0xef"]).arg(&boot).arg("-appended_part_as_gpt");
     command.args(["-e", "--interval:appended_partition_2:all::", "-no-emul-boot"]).arg(&root);
-    tool::run("xorriso", &mut command)
+    host_tools::run("xorriso", &mut command)
 }

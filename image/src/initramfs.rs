@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `/init`, `/node`, `/shim` | the three programs, and the only executables |
 //! | `/lib/modules/NAME.ko`, `/lib/modules/index` | kernel modules (see [`crate::modules`]) |
-//! | `/lib/podium/state.template` | the empty STATE file system (see [`crate::template`]) |
+//! | `/lib/podium/state.template` | the empty STATE file system (see [`crate::ext4_template`]) |
 //! | `/lib/modules/NAME.ko.xz`, `/lib/firmware/` | on metal: drivers that most machines never load, and what their cards ask for |
 //! | `/lib/podium/{small,medium,large}.template` | the empty file systems of volumes |
 //! | `/lib/podium/esp.template` | the EFI system partition without an image, for the installer |
@@ -18,8 +18,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use crate::cpio::{self, Node, Tree};
 use crate::modules::Modules;
-use crate::newc::{self, Node, Tree};
 
 /// What goes into the initramfs.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +63,7 @@ const FOLDERS: &[&str] = &[
 
 /// How hard zstd tries. The kernel unpacks all levels at the same speed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effort {
+pub enum CompressionLevel {
     /// For a second: what is booted once.
     Small,
     /// For half a minute, which saves megabytes: what ships.
@@ -119,11 +119,11 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
 ///
 /// # Errors
 /// Those of the compressor; memory is the only one that happens.
-pub fn pack(tree: &Tree, effort: Effort) -> io::Result<Vec<u8>> {
-    let archive = newc::write(tree);
+pub fn pack(tree: &Tree, effort: CompressionLevel) -> io::Result<Vec<u8>> {
+    let archive = cpio::write(tree);
     let level = match effort {
-        Effort::Small => 3,
-        Effort::Great => 19,
+        CompressionLevel::Small => 3,
+        CompressionLevel::Great => 19,
     };
     let mut encoder = zstd::Encoder::new(Vec::new(), level)?;
     encoder.include_checksum(false)?;

@@ -14,30 +14,30 @@
 //! of the module index and of the ext4 template) are documented where they are written. What an image says of itself, and the names of
 //! slots, are shared with `podium-init`.
 
-pub mod built;
+pub mod built_image;
 pub mod bundle;
 pub mod bytes;
+pub mod cpio;
 pub mod deb;
 pub mod derive;
 pub mod disk;
 pub mod elf;
 pub mod export;
+pub mod ext4_template;
 pub mod fetch;
 pub mod initramfs;
 pub mod lock;
 pub mod modules;
-pub mod newc;
+pub mod os_release;
 pub mod pe;
 pub mod publish;
-pub mod release;
 pub mod secure_boot;
 pub mod sign;
-pub mod template;
 pub mod uki;
 
 mod assemble;
-mod sums;
-mod tool;
+mod checksums;
+mod host_tools;
 mod variant;
 
 pub use assemble::{Artifacts, BuildOptions, build, checksum, pin};

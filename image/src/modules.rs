@@ -10,7 +10,7 @@
 //! ```text
 //! module NAME DEPENDENCY…      names as in file names; all dependencies, each after its own
 //! alias PATTERN NAME           a glob on a device's modalias
-//! load WHEN NAME               a word of `When`
+//! load WHEN NAME               a word of `LoadStage`
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use crate::elf::{self, ElfError};
 mod list;
 mod metal;
 
-pub use list::{BUSES, WANTED, Wanted, When};
+pub use list::{BUSES, LoadStage, ModuleSpec, WANTED};
 
 /// Why the modules cannot be selected.
 #[derive(Debug, thiserror::Error)]
@@ -113,10 +113,14 @@ pub fn parse_modinfo(section: &[u8]) -> ModuleInfo {
 }
 
 /// What an image for this hardware has, and `more` by their names; without what its kernel has `built_in`.
-pub fn list<'a>(hardware: Hardware, more: &'a [String], built_in: &[String]) -> Vec<Wanted<'a>> {
+pub fn list<'a>(
+    hardware: Hardware,
+    more: &'a [String],
+    built_in: &[String],
+) -> Vec<ModuleSpec<'a>> {
     let metal = metal::all().filter(|_| hardware == Hardware::Metal);
-    let more = more.iter().map(|name| list::wanted(name, When::Hardware, "asked for"));
-    let mut all: Vec<Wanted<'a>> = WANTED.to_vec();
+    let more = more.iter().map(|name| list::wanted(name, LoadStage::Hardware, "asked for"));
+    let mut all: Vec<ModuleSpec<'a>> = WANTED.to_vec();
     all.extend(metal.collect::<Vec<_>>());
     all.extend(more);
     all.retain(|wanted| !built_in.contains(&canonical(wanted.name)));
@@ -129,7 +133,7 @@ pub fn list<'a>(hardware: Hardware, more: &'a [String], built_in: &[String]) -> 
 /// [`ModuleError`].
 pub fn select(
     package: &deb::Tree,
-    wanted: &[Wanted],
+    wanted: &[ModuleSpec],
     hardware: Hardware,
 ) -> Result<Modules, ModuleError> {
     let by_name: BTreeMap<String, &Vec<u8>> = package
@@ -165,7 +169,7 @@ pub fn select(
     if is_metal {
         metal::check_cards(&infos)?;
     }
-    let is_rare = |when| when == When::Asked || (is_metal && when == When::Hardware);
+    let is_rare = |when| when == LoadStage::Asked || (is_metal && when == LoadStage::Hardware);
     let mut always = Vec::new();
     for wanted in wanted.iter().filter(|wanted| !is_rare(wanted.when)) {
         closure(&infos, &canonical(wanted.name), &mut Vec::new(), &mut always)?;
@@ -183,7 +187,7 @@ pub fn select(
 /// [`ModuleError::Circle`].
 pub fn index(
     infos: &BTreeMap<String, ModuleInfo>,
-    wanted: &[Wanted],
+    wanted: &[ModuleSpec],
     buses: &[&str],
 ) -> Result<String, ModuleError> {
     let mut text = String::new();
@@ -203,7 +207,7 @@ pub fn index(
             let _ = writeln!(text, "alias {} {name}", alias.replace(' ', "?"));
         }
     }
-    for wanted in wanted.iter().filter(|wanted| wanted.when != When::Hardware) {
+    for wanted in wanted.iter().filter(|wanted| wanted.when != LoadStage::Hardware) {
         let _ = writeln!(text, "load {} {}", wanted.when.word(), canonical(wanted.name));
     }
     Ok(text)
@@ -262,7 +266,7 @@ mod tests {
             ("net_failover".to_owned(), info(&["failover"], &[])),
             ("failover".to_owned(), info(&[], &[])),
         ]);
-        let wanted = [Wanted { name: "virtio_net", when: When::Early, reason: "a test" }];
+        let wanted = [ModuleSpec { name: "virtio_net", when: LoadStage::Early, reason: "a test" }];
         assert_eq!(
             index(&infos, &wanted, BUSES).expect("no circle"),
             "module failover\nmodule net_failover failover\nmodule virtio_net failover net_failover\n\
@@ -281,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_module_that_the_kernel_lacks_is_named() {
-        let wanted = [Wanted { name: "no-such", when: When::Early, reason: "a test" }];
+        let wanted = [ModuleSpec { name: "no-such", when: LoadStage::Early, reason: "a test" }];
         let error = select(&deb::Tree::new(), &wanted, Hardware::Cloud).expect_err("nothing there");
         assert_eq!(
             error.to_string(),

@@ -3,8 +3,8 @@
 //! The same images, programs, commit and key give the same bytes. Nothing is compiled here, and nothing uploaded.
 
 mod artifact;
-mod forms;
-mod history;
+mod formats;
+mod git_history;
 mod sbom;
 
 use std::fs;
@@ -14,13 +14,13 @@ use anyhow::{Context as _, ensure};
 use podium_init::os_image::Manifest;
 use serde_json::json;
 
-use crate::built::{Built, PACKAGES, new_folder};
+use crate::built_image::{BuiltImage, PACKAGES, new_folder};
 use crate::bytes::sha256_hex;
 use crate::lock::Lock;
 use crate::sign::SigningKey;
-use crate::{Hardware, derive, sums};
-use history::Commit;
-use sbom::Programs;
+use crate::{Hardware, checksums, derive};
+use git_history::Commit;
+use sbom::Components;
 
 /// What a release is made of.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub struct Options {
     /// As `0.1.0`; each image must say the same.
     pub version: String,
     /// At most one for each [`Hardware`].
-    pub images: Vec<Built>,
+    pub images: Vec<BuiltImage>,
     /// A folder as `/usr/local`, with `podium` and what belongs to it.
     pub programs: PathBuf,
     /// What signs it.
@@ -43,7 +43,7 @@ pub struct Options {
 
 /// One image of the release.
 struct OsImage<'a> {
-    built: &'a Built,
+    built: &'a BuiltImage,
     hardware: Hardware,
     /// `0.1.0` or `0.1.0-metal`.
     tag: String,
@@ -65,10 +65,10 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     let mut tags: Vec<&str> = images.iter().map(|image| image.tag.as_str()).collect();
     tags.sort_unstable();
     ensure!(tags.windows(2).all(|two| two[0] != two[1]), "two images are for the same hardware");
-    let (commit, programs) = (Commit::of(project)?, Programs::of(project)?);
+    let (commit, programs) = (Commit::of(project)?, Components::of(project)?);
     new_folder(out, |out| {
         for image in &images {
-            forms::write(image, out)?;
+            formats::write(image, out)?;
             fs::write(image.file(out, ".cdx.json"), programs.of_image(image, &commit)?)?;
             if let Some(url) = &options.url {
                 let name =
@@ -77,20 +77,20 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
             }
         }
         let name = format!("podium-{version}-linux-amd64");
-        forms::pack(&options.programs, &out.join(format!("{name}.tar.gz")))?;
+        formats::pack(&options.programs, &out.join(format!("{name}.tar.gz")))?;
         fs::write(out.join(format!("{name}.cdx.json")), programs.of_command_line(&commit)?)?;
         artifact::write(&images, version, &commit, &out.join(format!("podium-{version}.oci.tar")))?;
-        fs::write(out.join("CHANGELOG.md"), history::changelog(project, version)?)?;
+        fs::write(out.join("CHANGELOG.md"), git_history::changelog(project, version)?)?;
         let public = if options.is_thrown_away { "THROW-AWAY-KEY.pub" } else { "release.pub" };
         fs::write(out.join(public), key.public_pem())?;
-        let text = sums::write(out)?;
+        let text = checksums::write(out)?;
         fs::write(out.join("SHA256SUMS.sig"), key.sign_sums(&text))?;
         Ok(text)
     })
 }
 
 impl<'a> OsImage<'a> {
-    fn read(built: &'a Built, options: &Options) -> anyhow::Result<Self> {
+    fn read(built: &'a BuiltImage, options: &Options) -> anyhow::Result<Self> {
         let (version, name) = (&options.version, built.uki.display());
         let uki = fs::read(&built.uki).with_context(|| name.to_string())?;
         let own = Manifest::read(&uki).with_context(|| name.to_string())?.version;

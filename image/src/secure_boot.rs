@@ -17,7 +17,7 @@ use ring::rand::SystemRandom;
 use ring::rsa::{KeyPair, PublicKeyComponents};
 use ring::signature::RSA_PKCS1_SHA256;
 
-use crate::{sign, tool};
+use crate::{host_tools, sign};
 
 const KEY: &str = "signing.key";
 const CERTIFICATE: &str = "signing.crt";
@@ -47,7 +47,7 @@ impl Signer {
         let run = |package, line: String| {
             let mut words = line.split_whitespace();
             let mut command = Command::new(words.next().unwrap_or_default());
-            tool::run(package, command.args(words).current_dir(folder))
+            host_tools::run(package, command.args(words).current_dir(folder))
         };
         // Firmware looks at no dates.
         let new = "openssl req -x509 -newkey rsa:2048 -nodes -sha256 -days 36500 -subj /CN=Podium";
@@ -105,7 +105,7 @@ impl Signer {
         fs::write(&plain, program)?;
         let mut command = Command::new("sbsign");
         command.arg("--key").arg(self.0.join(KEY)).arg("--cert").arg(self.0.join(CERTIFICATE));
-        tool::run("sbsigntool", command.arg("--output").arg(&signed).arg(&plain))?;
+        host_tools::run("sbsigntool", command.arg("--output").arg(&signed).arg(&plain))?;
         Ok(fs::read(signed)?)
     }
 
@@ -141,6 +141,6 @@ fn signature_list(certificate: &Path) -> anyhow::Result<Vec<u8>> {
         .args(["--owner", OWNER, "--type", "x509", "--output"])
         .arg(list.path())
         .arg(certificate);
-    tool::run("sbsigntool", &mut command)?;
+    host_tools::run("sbsigntool", &mut command)?;
     Ok(fs::read(list.path())?)
 }

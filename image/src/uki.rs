@@ -22,7 +22,7 @@ pub const CMDLINE: &str = "console=tty0 console=ttyS0,115200 quiet cryptomgr.not
 
 /// The parts of a UKI.
 #[derive(Clone, Copy, Debug)]
-pub struct Parts<'a> {
+pub struct UkiSections<'a> {
     /// systemd's `linuxx64.efi.stub`.
     pub stub: &'a [u8],
     /// What the image says of itself; the digests of its contents are added.
@@ -45,7 +45,7 @@ pub struct Parts<'a> {
 ///
 /// # Errors
 /// The stub has no room for the sections, or it cannot be signed.
-pub fn assemble(parts: &Parts<'_>) -> anyhow::Result<Vec<u8>> {
+pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
     let digest = |bytes: &[u8]| -> [u8; 32] { Sha256::digest(bytes).into() };
     let contents = BTreeMap::from([
         (".initrd".to_owned(), digest(parts.initramfs)),

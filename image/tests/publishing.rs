@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use podium_image::built::{Built, PACKAGES};
+use podium_image::built_image::{BuiltImage, PACKAGES};
 use podium_image::bundle::{self, Bundle};
 use podium_image::publish::{self, release};
 use podium_image::sign::{SigningKey, new_key};
@@ -18,10 +18,10 @@ fn project() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn built(folder: &Path, uname: &str) -> Built {
+fn built(folder: &Path, uname: &str) -> BuiltImage {
     let (folder, version) = (folder.join(uname), "1.2.3".parse().expect("a version"));
     let stub = fs::read("/usr/lib/systemd/boot/efi/linuxx64.efi.stub").expect("systemd-boot-efi");
-    let uki = uki::assemble(&uki::Parts {
+    let uki = uki::assemble(&uki::UkiSections {
         stub: &stub,
         manifest: &Manifest { version, architecture: "amd64".into(), ..Manifest::default() },
         command_line: "quiet",
@@ -34,7 +34,7 @@ fn built(folder: &Path, uname: &str) -> Built {
     let uki = uki.expect("an image");
     let file = |name: &str| folder.join(name);
     let built =
-        Built { uki: file("podium-1.2.3.efi"), disk: file("podium-1.2.3.raw"), rest: vec![] };
+        BuiltImage { uki: file("podium-1.2.3.efi"), disk: file("podium-1.2.3.raw"), rest: vec![] };
     fs::create_dir_all(&folder).expect("a folder");
     fs::write(&built.uki, &uki).expect("written");
     fs::write(&built.disk, uki).expect("written");

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  offered from outside ([`sources`]) ── new since it was last seen ──┐
-//!                                                                      ├──► in force, and kept on STATE ([`kept`])
+//!                                                                      ├──► in force, and kept on STATE ([`persisted`])
 //!  applied by an administrator ── tried ── confirmed in time ─────────┘
 //! ```
 //!
@@ -18,22 +18,22 @@ use podium_init::{os_image, sealing};
 use crate::console::warn;
 use crate::modules::ModuleLoader;
 
-mod kept;
+mod persisted;
 mod sources;
 
-use kept::Kept;
+use persisted::PersistedConfig;
 
 /// Between the word that a config will be tried and its coming into force: the word has to leave by the network as it was.
 const NOTICE: Duration = Duration::from_secs(1);
 
 /// A config, and the text that it was read from.
 #[derive(Clone)]
-pub(crate) struct Written {
+pub(crate) struct ParsedConfig {
     pub(crate) config: MachineConfig,
     pub(crate) text: String,
 }
 
-impl Written {
+impl ParsedConfig {
     pub(crate) fn read(text: String) -> Result<Self, ConfigError> {
         Ok(Self { config: config::decode(&text)?, text })
     }
@@ -45,7 +45,7 @@ impl Written {
     }
 }
 
-impl std::fmt::Debug for Written {
+impl std::fmt::Debug for ParsedConfig {
     /// Without the text, which has secrets.
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.config.fmt(out)
@@ -54,20 +54,20 @@ impl std::fmt::Debug for Written {
 
 /// A config that is tried.
 #[derive(Debug)]
-enum Attempt {
-    Announced { new: Written, begins: Duration, limit: Duration },
-    InForce { old: Written, ends: Duration, limit: Duration },
+enum TryState {
+    Announced { new: ParsedConfig, begins: Duration, limit: Duration },
+    InForce { old: ParsedConfig, ends: Duration, limit: Duration },
 }
 
 /// The config in force, if there is one.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveConfig {
-    written: Option<Written>,
+    written: Option<ParsedConfig>,
     /// An offered config that only an earlier release would accept. STATE shows whether one did.
-    refused: Option<Written>,
+    refused: Option<ParsedConfig>,
     status: ConfigStatus,
-    attempt: Option<Attempt>,
-    kept: Kept,
+    attempt: Option<TryState>,
+    kept: PersistedConfig,
 }
 
 impl ActiveConfig {
@@ -85,11 +85,12 @@ impl ActiveConfig {
 
     fn offer(&mut self, source: ConfigSource, text: String) {
         match config::decode(&text) {
-            Ok(config) => self.take(Written { config, text }, source),
+            Ok(config) => self.take(ParsedConfig { config, text }, source),
             Err(error) => {
                 self.status.problems = error.problems;
-                self.refused =
-                    config::decode_stored(&text).ok().map(|(config, _)| Written { config, text });
+                self.refused = config::decode_stored(&text)
+                    .ok()
+                    .map(|(config, _)| ParsedConfig { config, text });
             }
         }
     }
@@ -100,7 +101,7 @@ impl ActiveConfig {
     }
 
     /// Takes a first config. Whether it stays is seen when there is STATE.
-    pub(crate) fn take(&mut self, written: Written, source: ConfigSource) {
+    pub(crate) fn take(&mut self, written: ParsedConfig, source: ConfigSource) {
         self.status.source = Some(source);
         self.status.problems.clear();
         self.put(written);
@@ -158,7 +159,7 @@ impl ActiveConfig {
                     warn("running with the last good config, from STATE");
                 }
                 self.status.source = Some(ConfigSource::LastGood);
-                self.put(Written { config, text: kept });
+                self.put(ParsedConfig { config, text: kept });
             }
             // A newer version has taken it.
             Err(error) => {
@@ -170,17 +171,19 @@ impl ActiveConfig {
     }
 
     /// Another config will be in force soon, and for so long.
-    pub(crate) fn announce(&mut self, now: Duration, new: Written, limit: Duration) {
+    pub(crate) fn announce(&mut self, now: Duration, new: ParsedConfig, limit: Duration) {
         // Only for the next boot to say what became of it.
         let _ = self.kept.note_attempt(&new.digest());
-        self.attempt = Some(Attempt::Announced { new, begins: now.saturating_add(NOTICE), limit });
+        self.attempt = Some(TryState::Announced { new, begins: now.saturating_add(NOTICE), limit });
         (self.status.on_trial, self.status.undone) = (true, None);
     }
 
     /// When to come back with [`ActiveConfig::tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         match self.attempt.as_ref()? {
-            Attempt::Announced { begins: at, .. } | Attempt::InForce { ends: at, .. } => Some(*at),
+            TryState::Announced { begins: at, .. } | TryState::InForce { ends: at, .. } => {
+                Some(*at)
+            }
         }
     }
 
@@ -189,11 +192,13 @@ impl ActiveConfig {
         if self.next_wake().is_none_or(|at| now < at) {
             return false;
         }
-        if let Some(Attempt::InForce { limit, .. }) = &self.attempt {
+        if let Some(TryState::InForce { limit, .. }) = &self.attempt {
             return self.undo(&format!("it was not confirmed within {} s", limit.as_secs()));
         }
-        let Some(Attempt::Announced { new, limit, .. }) = self.attempt.take() else { return false };
-        self.attempt = self.put(new).map(|old| Attempt::InForce {
+        let Some(TryState::Announced { new, limit, .. }) = self.attempt.take() else {
+            return false;
+        };
+        self.attempt = self.put(new).map(|old| TryState::InForce {
             old,
             ends: now.saturating_add(limit),
             limit,
@@ -203,8 +208,8 @@ impl ActiveConfig {
 
     /// Goes back from the config that is tried; false if none is.
     pub(crate) fn undo(&mut self, why: &str) -> bool {
-        let tried = self.attempt.take_if(|it| matches!(it, Attempt::InForce { .. }));
-        let Some(Attempt::InForce { old, .. }) = tried else { return false };
+        let tried = self.attempt.take_if(|it| matches!(it, TryState::InForce { .. }));
+        let Some(TryState::InForce { old, .. }) = tried else { return false };
         self.kept.take_attempt();
         self.note_undone(&self.status.digest.clone(), why);
         self.status.on_trial = false;
@@ -218,7 +223,7 @@ impl ActiveConfig {
             let undone = self.status.undone.clone();
             return Err(undone.unwrap_or_else(|| format!("config {digest} is not in force")));
         };
-        if matches!(self.attempt, Some(Attempt::InForce { .. })) {
+        if matches!(self.attempt, Some(TryState::InForce { .. })) {
             let kept = self.kept.keep(&written.text);
             kept.map_err(|error| format!("it cannot be kept on STATE: {error}"))?;
             self.kept.take_attempt();
@@ -240,7 +245,7 @@ impl ActiveConfig {
     }
 
     /// Gives the one before.
-    fn put(&mut self, written: Written) -> Option<Written> {
+    fn put(&mut self, written: ParsedConfig) -> Option<ParsedConfig> {
         self.status.digest = written.digest();
         self.written.replace(written)
     }

@@ -9,7 +9,7 @@ use podium_init::protocol::{PhaseOutcome, PhaseReport};
 
 use crate::console::{say, uptime};
 use crate::init::Init;
-use crate::record;
+use crate::recorder_supervisor;
 
 mod phases;
 
@@ -34,7 +34,7 @@ impl Phase {
 const CONFIG: Phase = Phase::new("config", phases::find_config);
 const STATE: Phase = Phase::new("state", phases::mount_state);
 // As soon as there is STATE, and before the slots, which ask why a version does not run.
-const RECORDER: Phase = Phase::new("recorder", record::start);
+const RECORDER: Phase = Phase::new("recorder", recorder_supervisor::start);
 // Which of several partitions it is depends on where STATE is, and how patient it is on the config.
 const SLOTS: Phase = Phase::new("slots", phases::settle_slots);
 // After STATE, which may hold the only usable config.

@@ -19,14 +19,14 @@ pub use network::{Addressing, Link, LinkKind, Network, PortMatch};
 pub use podium_link::Cidr;
 pub use yaml::text_from_bytes;
 
-pub mod change;
-mod check;
+pub mod diff;
 pub mod document;
 mod machine;
 pub mod manifests;
 mod network;
 mod notation;
-mod outline;
+mod source_map;
+mod validation;
 mod yaml;
 
 #[cfg(test)]
@@ -272,7 +272,7 @@ fn join(problems: &[Problem]) -> String {
 /// All problems that could be found: a document that is no YAML, or has an unknown key or a value of the wrong type,
 /// yields one; otherwise every value that cannot be meant yields its own.
 pub fn decode(yaml: &str) -> Result<MachineConfig, ConfigError> {
-    decode_as(yaml, check::Origin::New).map(|(config, _)| config)
+    decode_as(yaml, validation::Origin::New).map(|(config, _)| config)
 }
 
 /// Reads a config that a machine already runs with. Mistakes that an earlier release accepted are returned as warnings, so that
@@ -281,15 +281,15 @@ pub fn decode(yaml: &str) -> Result<MachineConfig, ConfigError> {
 /// # Errors
 /// As for [`decode`], except for those mistakes.
 pub fn decode_stored(yaml: &str) -> Result<(MachineConfig, Vec<Problem>), ConfigError> {
-    decode_as(yaml, check::Origin::Stored)
+    decode_as(yaml, validation::Origin::Stored)
 }
 
 fn decode_as(
     text: &str,
-    origin: check::Origin,
+    origin: validation::Origin,
 ) -> Result<(MachineConfig, Vec<Problem>), ConfigError> {
-    let outline = outline::Outline::of(text);
+    let outline = source_map::SourceMap::of(text);
     let document =
         yaml::parse(text, &outline).map_err(|problem| ConfigError { problems: vec![problem] })?;
-    check::check(document, &outline, origin).map_err(|problems| ConfigError { problems })
+    validation::check(document, &outline, origin).map_err(|problems| ConfigError { problems })
 }

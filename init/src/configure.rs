@@ -3,18 +3,18 @@
 
 use std::time::Duration;
 
-use podium_init::config::{ConfigError, Machine, MachineConfig, change};
+use podium_init::config::{ConfigError, Machine, MachineConfig, diff};
 use podium_init::hardware;
-use podium_init::protocol::{ConfigSource, Event, Plan, ShutdownKind, StateStatus};
+use podium_init::protocol::{ConfigPlan, ConfigSource, Event, ShutdownKind, StateStatus};
 
-use crate::active_config::Written;
+use crate::active_config::ParsedConfig;
 use crate::boot::{Boot, INSTALLED_PHASES, LATE_PHASES};
 use crate::console::{say, uptime, warn};
 use crate::devices::firmware;
-use crate::disk::decide::{Contents, Decision, DiskPreference, decide, has_state};
 use crate::disk::scan;
+use crate::disk::selection::{Contents, Decision, DiskPreference, decide, has_state};
 use crate::init::Init;
-use crate::node::Role;
+use crate::node_supervisor::Role;
 use crate::settings::sysctl;
 use crate::{install, network};
 
@@ -27,8 +27,8 @@ pub(crate) fn take(
     text: String,
     limit: Duration,
     dry_run: bool,
-) -> Result<Plan, String> {
-    let new = Written::read(text).map_err(|error| error.to_string())?;
+) -> Result<ConfigPlan, String> {
+    let new = ParsedConfig::read(text).map_err(|error| error.to_string())?;
     if init.shutdown.is_some() {
         return Err("the machine shuts down".to_owned());
     }
@@ -46,7 +46,7 @@ pub(crate) fn take(
         init.broadcast(&Event::Config(init.config.status().clone()));
     }
     if dry_run || changes.is_empty() {
-        return Ok(Plan { digest, changes });
+        return Ok(ConfigPlan { digest, changes });
     }
     if init.config.get().is_some() {
         say(&format!("config {digest} is tried for {} s: {}", limit.as_secs(), changes.join(", ")));
@@ -55,7 +55,7 @@ pub(crate) fn take(
         init.config.take(new, ConfigSource::Maintenance);
         Boot::new(LATE_PHASES).advance(init);
     }
-    Ok(Plan { digest, changes })
+    Ok(ConfigPlan { digest, changes })
 }
 
 /// What the config asks for, and this machine or its image has not.
@@ -118,7 +118,7 @@ fn changes(
         return Err("another config is being tried".to_owned());
     }
     let name = init.node.name().unwrap_or(&init.settings.hostname);
-    let fields = change::between(old, new, name).map_err(|problems| ConfigError { problems });
+    let fields = diff::between(old, new, name).map_err(|problems| ConfigError { problems });
     Ok(fields.map_err(|error| error.to_string())?.into_iter().map(str::to_owned).collect())
 }
 

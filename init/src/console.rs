@@ -1,14 +1,14 @@
 //! What the operator sees: one line per fact, with the time since the kernel started in front.
 //!
 //! A missing or blocked console must not stop the machine, so output goes through [`podium_init::stderr`]. The kernel's log
-//! has the same lines, and from there the flight recorder ([`crate::record`]).
+//! has the same lines, and from there the flight recorder ([`crate::recorder_supervisor`]).
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use podium_init::recorder::kmsg::Voice;
+use podium_init::flight_recorder::kmsg::KmsgWriter;
 
-static LOG: Voice = Voice::new("init");
+static LOG: KmsgWriter = KmsgWriter::new("init");
 static LAST_WARNING: Mutex<Option<String>> = Mutex::new(None);
 
 /// Since the kernel started; goes on while the machine is suspended.

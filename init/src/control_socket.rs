@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
-use podium_init::protocol::frame::{self, Inbox};
+use podium_init::protocol::frame::{self, FrameBuffer};
 use podium_init::protocol::{Event, Reply, Request};
 
 /// A peer that does not read is let go when this much waits for it.
@@ -27,7 +27,7 @@ pub(crate) struct ControlSocket {
 #[derive(Debug)]
 struct Connection {
     stream: UnixStream,
-    inbox: Inbox,
+    inbox: FrameBuffer,
     outbox: Vec<u8>,
     subscribed: bool,
 }
@@ -78,7 +78,7 @@ impl ControlSocket {
                 self.next = self.next.saturating_add(1);
                 let connection = Connection {
                     stream,
-                    inbox: Inbox::default(),
+                    inbox: FrameBuffer::default(),
                     outbox: Vec::new(),
                     subscribed: false,
                 };

@@ -16,7 +16,7 @@ use crate::control_socket::{ControlSocket, Descriptor};
 use crate::devices::watchdog::Watchdog;
 use crate::init::Init;
 use crate::shutdown::{self, Shutdown};
-use crate::{configure, page, trial};
+use crate::{boot_assessment, configure, console_screen};
 
 mod devices;
 mod network;
@@ -31,7 +31,7 @@ const GRACE: Duration = Duration::from_secs(90);
 
 /// What a readable descriptor means.
 #[derive(Clone, Copy, Debug)]
-enum Ready {
+enum EventSource {
     Signals,
     Uevents,
     PowerButton(usize),
@@ -46,20 +46,20 @@ pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> 
     loop {
         for ready in wait(&init, signals.as_ref()) {
             match ready {
-                Ready::Signals => signals::handle(&mut init, signals.as_ref()),
-                Ready::Uevents => devices::handle_uevents(&mut init),
-                Ready::PowerButton(index) => devices::handle_power_button(&mut init, index),
-                Ready::Keyboard => init.page.hear(),
-                Ready::Network => network::handle_reports(&mut init),
-                Ready::Modules => {
+                EventSource::Signals => signals::handle(&mut init, signals.as_ref()),
+                EventSource::Uevents => devices::handle_uevents(&mut init),
+                EventSource::PowerButton(index) => devices::handle_power_button(&mut init, index),
+                EventSource::Keyboard => init.page.hear(),
+                EventSource::Network => network::handle_reports(&mut init),
+                EventSource::Modules => {
                     if init.modules.receive() {
                         boot.advance(&mut init);
                     }
                 }
-                Ready::Control(Descriptor::Listener) => {
+                EventSource::Control(Descriptor::Listener) => {
                     init.control.iter_mut().for_each(ControlSocket::accept);
                 }
-                Ready::Control(Descriptor::Connection(token, _)) => {
+                EventSource::Control(Descriptor::Connection(token, _)) => {
                     requests::serve(&mut init, token);
                 }
             }
@@ -77,9 +77,9 @@ fn tick(init: &mut Init) {
     }
     init.network.tick();
     init.recorder.tick();
-    init.step_trial(trial::Event::Tick);
+    init.step_trial(boot_assessment::Event::Tick);
     init.feed_watchdog();
-    page::show(init);
+    console_screen::show(init);
     init.step_shutdown(shutdown::Event::Tick);
 }
 
@@ -100,12 +100,12 @@ fn next_wake(init: &Init) -> Option<Duration> {
 }
 
 /// Waits until a descriptor is ready or something is due.
-fn wait(init: &Init, signals: Option<&SignalFd>) -> Vec<Ready> {
+fn wait(init: &Init, signals: Option<&SignalFd>) -> Vec<EventSource> {
     let descriptors = descriptors(init, signals);
     let mut fds: Vec<PollFd<'_>> = descriptors
         .iter()
         .map(|(ready, fd)| {
-            let write = matches!(ready, Ready::Control(Descriptor::Connection(_, true)));
+            let write = matches!(ready, EventSource::Control(Descriptor::Connection(_, true)));
             let flags = if write { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
             PollFd::from_borrowed_fd(*fd, flags)
         })
@@ -122,17 +122,21 @@ fn wait(init: &Init, signals: Option<&SignalFd>) -> Vec<Ready> {
 }
 
 /// Everything to wait for.
-fn descriptors<'a>(init: &'a Init, signals: Option<&'a SignalFd>) -> Vec<(Ready, BorrowedFd<'a>)> {
+fn descriptors<'a>(
+    init: &'a Init,
+    signals: Option<&'a SignalFd>,
+) -> Vec<(EventSource, BorrowedFd<'a>)> {
     let mut descriptors = Vec::new();
-    descriptors.extend(signals.map(|signals| (Ready::Signals, signals.as_fd())));
+    descriptors.extend(signals.map(|signals| (EventSource::Signals, signals.as_fd())));
     let uevents = init.devices.uevents.iter();
-    descriptors.extend(uevents.map(|uevents| (Ready::Uevents, uevents.as_fd())));
+    descriptors.extend(uevents.map(|uevents| (EventSource::Uevents, uevents.as_fd())));
     let buttons = init.devices.power_buttons.iter().enumerate();
-    descriptors.extend(buttons.map(|(index, button)| (Ready::PowerButton(index), button.as_fd())));
-    descriptors.extend(init.page.fd().map(|fd| (Ready::Keyboard, fd)));
-    descriptors.extend(init.network.fd().map(|fd| (Ready::Network, fd)));
-    descriptors.extend(init.modules.fd().map(|fd| (Ready::Modules, fd)));
+    descriptors
+        .extend(buttons.map(|(index, button)| (EventSource::PowerButton(index), button.as_fd())));
+    descriptors.extend(init.page.fd().map(|fd| (EventSource::Keyboard, fd)));
+    descriptors.extend(init.network.fd().map(|fd| (EventSource::Network, fd)));
+    descriptors.extend(init.modules.fd().map(|fd| (EventSource::Modules, fd)));
     let control = init.control.iter().flat_map(ControlSocket::fds);
-    descriptors.extend(control.map(|(descriptor, fd)| (Ready::Control(descriptor), fd)));
+    descriptors.extend(control.map(|(descriptor, fd)| (EventSource::Control(descriptor), fd)));
     descriptors
 }

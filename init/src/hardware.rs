@@ -29,7 +29,7 @@ const CLASSES: [&str; 4] = ["02", "03", "0b40", "12"];
 
 /// A port of a network card.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Port {
+pub struct NetworkPort {
     /// As `eth0`; it may be another at the next boot.
     pub name: String,
     /// Its own, also in a bond: `52:54:00:12:34:56`.
@@ -71,7 +71,7 @@ pub enum DriveKind {
     Nvme,
 }
 
-impl Port {
+impl NetworkPort {
     /// The link of this name, if hardware is behind it.
     pub fn named(name: &str) -> Option<Self> {
         let folder = Path::new("/sys/class/net").join(name);
@@ -99,7 +99,7 @@ impl Drive {
     }
 }
 
-impl fmt::Display for Port {
+impl fmt::Display for NetworkPort {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} (mac {}, driver {}, pci {})", self.name, self.mac, self.driver, self.pci)
     }
@@ -119,8 +119,11 @@ impl fmt::Display for Drive {
 }
 
 /// All ports, by name.
-pub fn ports() -> Vec<Port> {
-    entries("/sys/class/net").iter().filter_map(|folder| Port::named(&last(folder))).collect()
+pub fn ports() -> Vec<NetworkPort> {
+    entries("/sys/class/net")
+        .iter()
+        .filter_map(|folder| NetworkPort::named(&last(folder)))
+        .collect()
 }
 
 /// All drives that hold something, by name.

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use podium_init::os_image::OsVersion;
-use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status, Wipe};
+use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status, WipeScope};
 
 use crate::active_config::ActiveConfig;
-use crate::boots::Boots;
+use crate::boot_assessment::{self, Verdict};
+use crate::boot_slots::BootSlots;
 use crate::console::{chain, say, uptime, warn};
+use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
 use crate::devices::Devices;
 use crate::disk::state::StatePartition;
@@ -16,13 +18,11 @@ use crate::disk::storage;
 use crate::install::Installer;
 use crate::modules::Modules;
 use crate::network::NetworkSupervisor;
-use crate::node::NodeSupervisor;
-use crate::page::Page;
-use crate::record::Recorder;
+use crate::node_supervisor::NodeSupervisor;
+use crate::recorder_supervisor::RecorderSupervisor;
 use crate::release::Release;
 use crate::settings::Settings;
 use crate::shutdown::{self, Shutdown};
-use crate::trial::{self, Verdict};
 
 /// Pods of a version that is given up, or of a machine that is reset: their own grace would be longer, but the machine does not serve.
 const GIVE_UP_GRACE: Duration = Duration::from_secs(10);
@@ -37,14 +37,14 @@ pub(crate) struct Init {
     pub(crate) config: ActiveConfig,
     pub(crate) state: StatePartition,
     pub(crate) installer: Installer,
-    pub(crate) boots: Boots,
+    pub(crate) boots: BootSlots,
     /// How the boot before this one ended, in words.
     pub(crate) ended: Option<String>,
     pub(crate) settings: Settings,
     pub(crate) network: NetworkSupervisor,
     pub(crate) node: NodeSupervisor,
-    pub(crate) recorder: Recorder,
-    pub(crate) page: Page,
+    pub(crate) recorder: RecorderSupervisor,
+    pub(crate) page: ConsoleScreen,
     /// Once the boot has come so far.
     pub(crate) control: Option<ControlSocket>,
     /// Once somebody asked for it.
@@ -62,13 +62,13 @@ impl Init {
             config: ActiveConfig::default(),
             state: StatePartition::default(),
             installer: Installer::default(),
-            boots: Boots::default(),
+            boots: BootSlots::default(),
             ended: None,
             settings: Settings::new(),
             network: NetworkSupervisor::new(),
             node: NodeSupervisor::new(),
-            recorder: Recorder::new(),
-            page: Page::default(),
+            recorder: RecorderSupervisor::new(),
+            page: ConsoleScreen::default(),
             control: None,
             shutdown: None,
         }
@@ -115,7 +115,7 @@ impl Init {
     }
 
     /// Reboots, with less on the disk.
-    pub(crate) fn reset(&mut self, wipe: Wipe) -> Result<(), String> {
+    pub(crate) fn reset(&mut self, wipe: WipeScope) -> Result<(), String> {
         if self.shutdown.is_some() {
             return Err("the machine shuts down".to_owned());
         }
@@ -172,11 +172,11 @@ impl Init {
     pub(crate) fn hear_node(&mut self, report: NodeReport) {
         let health = report.health.clone();
         self.node.take_report(report);
-        self.step_trial(trial::Event::Heard(health));
+        self.step_trial(boot_assessment::Event::Heard(health));
     }
 
     /// Tells a version that is on trial what happened, and does what comes of it.
-    pub(crate) fn step_trial(&mut self, event: trial::Event) {
+    pub(crate) fn step_trial(&mut self, event: boot_assessment::Event) {
         match self.boots.step(uptime(), event) {
             Some(Verdict::Bless) => {
                 match self.boots.bless() {
@@ -216,6 +216,6 @@ impl Init {
     /// How long the node may be silent. On trial that is the trial's business, and while it ends, nobody's.
     pub(crate) fn patience(&self) -> Option<Duration> {
         let may_be_ended = self.shutdown.is_none() && !self.boots.is_on_trial();
-        may_be_ended.then(|| trial::SILENCE.saturating_mul(self.factor()))
+        may_be_ended.then(|| boot_assessment::SILENCE.saturating_mul(self.factor()))
     }
 }

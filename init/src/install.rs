@@ -16,9 +16,9 @@ use podium_init::maintenance;
 
 use crate::console::{chain, say, warn};
 use crate::devices::firmware;
-use crate::disk::decide::{Contents, Disk};
+use crate::disk::encryption::EncryptionHeader;
 use crate::disk::gpt::SECTOR;
-use crate::disk::vault::Head;
+use crate::disk::selection::{Contents, Disk};
 use crate::disk::{media, scan};
 use crate::modules::ModuleLoader;
 
@@ -113,7 +113,7 @@ pub(crate) fn plan(
         return Err(format!("{drive} has sectors of {bytes} bytes; Podium needs {SECTOR}"));
     }
     if let Some(encryption) = &machine.encryption {
-        let head = Head::new(encryption, modules);
+        let head = EncryptionHeader::new(encryption, modules);
         head.map_err(|error| format!("machine.state.encryption: {}", chain(&error)))?;
     }
     if std::path::Path::new(maintenance::IMAGE).exists() {

@@ -2,7 +2,7 @@
 //!
 //! One program, five roles. Started by the kernel as process 1 it boots, and then serves events until the machine shuts
 //! down. Started as `init net` it configures the network ([`network::child`]), as `init modules` it loads kernel modules
-//! ([`modules::child`]), as `init record` it writes down what is said ([`record`]), and as `init install` it puts Podium on a disk
+//! ([`modules::child`]), as `init record` it writes down what is said ([`recorder_supervisor`]), and as `init install` it puts Podium on a disk
 //! ([`install::child`]).
 //!
 //! Process 1, from the top down; nothing uses what stands above it:
@@ -32,11 +32,13 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod active_config;
-mod alarm;
 mod boot;
-mod boots;
+mod boot_assessment;
+mod boot_slots;
+mod boot_timeout;
 mod configure;
 mod console;
+mod console_screen;
 mod control_socket;
 mod devices;
 mod disk;
@@ -48,15 +50,13 @@ mod install;
 mod modules;
 mod mounts;
 mod network;
-mod node;
-mod page;
-mod record;
+mod node_supervisor;
+mod recorder_supervisor;
 mod release;
 mod settings;
 mod shutdown;
 mod spawn;
 mod supervisor;
-mod trial;
 
 use std::process::ExitCode;
 
@@ -71,7 +71,7 @@ fn main() -> ExitCode {
     match role.as_deref() {
         Some("net") => network::child::run(),
         Some("modules") => modules::child::run(),
-        Some("record") => record::run(),
+        Some("record") => recorder_supervisor::run(),
         Some("install") => install::child::run(),
         Some(native::PROBE_ARGUMENT) => ExitCode::SUCCESS,
         Some(_) | None if std::process::id() == 1 => process_1(),
@@ -92,7 +92,7 @@ fn process_1() -> ! {
     let phases = if native::is_native() {
         boot::NATIVE_PHASES
     } else {
-        alarm::set();
+        boot_timeout::set();
         boot::PHASES
     };
     let mut init = Init::new();

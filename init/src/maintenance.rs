@@ -1,11 +1,11 @@
 //! What is said to a machine that cannot be a node yet: it has no config at all, or cannot open its STATE.
 //!
-//! A session (`podium_peer::setup`) is one [`Ask`] and one [`Answer`], in postcard. Such a machine does what the first one says who
+//! A session (`podium_peer::maintenance`) is one [`MaintenanceRequest`] and one [`MaintenanceResponse`], in postcard. Such a machine does what the first one says who
 //! comes; who comes knows it by the fingerprint on its console. The order of variants and fields is the format.
 
 use serde::{Deserialize, Serialize};
 
-use crate::hardware::{Drive, Port};
+use crate::hardware::{Drive, NetworkPort};
 
 /// What a machine that waits for a config calls to its network, so that a cluster which has booted it finds it.
 pub const CALL: &[u8] = b"podium: a machine waits";
@@ -18,8 +18,8 @@ pub const FRAME_BYTES: usize = 1 << 20;
 
 /// What is wanted of the machine.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
-    /// Answered by [`Answer::Description`].
+pub enum MaintenanceRequest {
+    /// Answered by [`MaintenanceResponse::Description`].
     Describe,
     /// So many bytes follow: the image that it runs, for its disk. Firmware keeps none of what it has loaded.
     Image {
@@ -42,9 +42,9 @@ pub enum Ask {
 
 /// What the machine says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum MaintenanceResponse {
     /// What it is.
-    Description(Description),
+    Description(MachineDescription),
     /// What it does now, or would.
     Done(String),
     /// Why it does not.
@@ -55,7 +55,7 @@ pub enum Answer {
 
 /// A machine that waits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Description {
+pub struct MachineDescription {
     /// What it calls itself.
     pub hostname: String,
     /// Of the image that it runs.
@@ -65,7 +65,7 @@ pub struct Description {
     /// Its disks.
     pub drives: Vec<Drive>,
     /// Its network cards.
-    pub ports: Vec<Port>,
+    pub ports: Vec<NetworkPort>,
     /// If it waits for the key of its STATE, and not for a config: what that is made from.
     pub challenge: Option<[u8; 32]>,
 }
@@ -77,8 +77,8 @@ mod tests {
     #[test]
     fn peer_setup_format_matches_its_fixtures() {
         podium_formats::Format::new("peer-setup", 1)
-            .postcard::<Ask>("request")
-            .postcard::<Answer>("response")
+            .postcard::<MaintenanceRequest>("request")
+            .postcard::<MaintenanceResponse>("response")
             .check();
     }
 }

@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use podium_init::config::{Cidr, LinkKind, MachineConfig, Network};
 use podium_init::protocol::NetworkStatus;
-use podium_init::protocol::frame::{self, Inbox};
+use podium_init::protocol::frame::{self, FrameBuffer};
 use serde::{Deserialize, Serialize};
 
 use crate::console::{chain, warn};
 use crate::modules::ModuleLoader;
 use crate::supervisor::{Event, Supervisor};
 
+mod bonds_vlans;
 pub(crate) mod child;
 mod links;
-mod stack;
 mod time;
 
 /// What the child is to do; told once, at its start.
@@ -194,7 +194,7 @@ impl NetworkSupervisor {
 #[derive(Debug)]
 struct NetworkChild {
     reports: File,
-    inbox: Inbox,
+    inbox: FrameBuffer,
     /// Kept open: the child ends when PID 1 closes it.
     _stdin: OwnedFd,
 }
@@ -212,7 +212,7 @@ impl NetworkChild {
         stdin.write_all(&frame::encode(config).map_err(io::Error::other)?)?;
         let reports = File::from(OwnedFd::from(stdout));
         rustix::io::ioctl_fionbio(&reports, true)?;
-        Ok((Self { reports, inbox: Inbox::default(), _stdin: stdin.into() }, child.id()))
+        Ok((Self { reports, inbox: FrameBuffer::default(), _stdin: stdin.into() }, child.id()))
     }
 
     /// What has been reported since the last call. After an error or the end of the pipe there is nothing more.

@@ -85,14 +85,14 @@ pub enum Request {
         dry_run: bool,
     },
     /// Stop the pods, wipe the disk, and reboot.
-    Reset(Wipe),
+    Reset(WipeScope),
     /// Load this module of the image, behind those that it needs. Answered by [`Reply::Accepted`] when the kernel has it.
     LoadModule(String),
 }
 
 /// What a machine forgets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wipe {
+pub enum WipeScope {
     /// Who it is, its config, and all that pods have written.
     State,
     /// That, and Podium: the disk is blank afterwards.
@@ -101,7 +101,7 @@ pub enum Wipe {
 
 /// What a machine does with a config.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
+pub struct ConfigPlan {
     /// What the config is called.
     pub digest: String,
     /// The fields that differ; or, of a first config, a sentence. Empty if nothing is done.
@@ -125,7 +125,7 @@ pub enum Reply {
     /// To [`Request::GetConfigText`].
     Text(String),
     /// To [`Request::Configure`].
-    Plan(Plan),
+    Plan(ConfigPlan),
 }
 
 /// What PID 1 tells its subscribers, unasked.

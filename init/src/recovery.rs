@@ -1,6 +1,6 @@
 //! What a node tells an administrator when nobody leads the cluster, and what it may be told then.
 //!
-//! `GET` on [`PATH`] gives a [`Survey`]. `POST` with [`LOST_PARAMETER`] has the node go on without the machines that it names. Neither
+//! `GET` on [`PATH`] gives a [`QuorumReport`]. `POST` with [`LOST_PARAMETER`] has the node go on without the machines that it names. Neither
 //! needs a leader.
 
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub const LOST_PARAMETER: &str = "lost";
 /// How a voter finds the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Survey {
+pub struct QuorumReport {
     /// Who says so.
     pub node: String,
     /// Who leads, if anybody does.
@@ -30,7 +30,7 @@ pub struct Survey {
     pub revision: u64,
 }
 
-impl Survey {
+impl QuorumReport {
     /// Why this machine must not go on without those that do not answer; nothing if it may.
     pub fn obstacle(&self) -> Option<String> {
         let Self { node, leader, since, here, missing, ahead, .. } = self;
@@ -59,15 +59,15 @@ mod tests {
     #[test]
     fn nobody_goes_on_while_the_cluster_can_or_another_has_more() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let lost = Survey {
+        let lost = QuorumReport {
             node: "n1".to_owned(),
             since: Some("2026-11-21T10:34:26Z".to_owned()),
             here: names(&["n1"]),
             missing: names(&["n2", "n3"]),
-            ..Survey::default()
+            ..QuorumReport::default()
         };
         assert_eq!(lost.obstacle(), None);
-        let but = |change: fn(&mut Survey)| {
+        let but = |change: fn(&mut QuorumReport)| {
             let mut survey = lost.clone();
             change(&mut survey);
             survey.obstacle().unwrap_or_default()
@@ -82,6 +82,6 @@ mod tests {
 
     #[test]
     fn recovery_survey_format_matches_its_fixtures() {
-        podium_formats::Format::new("recovery-survey", 1).json::<Survey>("survey").check();
+        podium_formats::Format::new("recovery-survey", 1).json::<QuorumReport>("survey").check();
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Settings {
     /// When a time server's answer last moved it, by the monotonic clock.
     pub(crate) clock_set_at: Duration,
     /// The kernel parameters of the config.
-    pub(crate) tuning: sysctl::Tuning,
+    pub(crate) tuning: sysctl::SysctlOverrides,
 }
 
 impl Settings {
@@ -29,7 +29,7 @@ impl Settings {
             hostname: "podium".to_owned(),
             clock: ClockStatus::default(),
             clock_set_at: Duration::ZERO,
-            tuning: sysctl::Tuning::default(),
+            tuning: sysctl::SysctlOverrides::default(),
         }
     }
 

@@ -8,20 +8,20 @@
 //! ask. Then the gates of mirrored volumes are released, the flight recorder is told why, file systems are unmounted, buffers written, and the machine reboots or powers off.
 
 mod file_systems;
-mod mirrors;
+mod replicated_volumes;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use podium_init::flight_recorder::{FOLDER, note_end, this_boot};
 use podium_init::native;
 use podium_init::protocol::ShutdownKind;
-use podium_init::recorder::{FOLDER, note_end, this_boot};
 use rustix::system::{RebootCommand, reboot};
 
 use crate::console::{say, warn};
-use crate::disk::table;
+use crate::disk::partition_table;
 
 /// For processes that are nobody's pod any more, to write what they hold.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -134,14 +134,14 @@ pub(crate) fn signal_all(signal: Signal) {
 
 /// Notes why, unmounts what can be, writes buffers, and ends the machine. Does not return unless the kernel refuses.
 pub(crate) fn finish(shutdown: &Shutdown) {
-    mirrors::release_gates();
+    replicated_volumes::release_gates();
     note(&shutdown.end());
     file_systems::close();
     if native::is_native() {
         exit_native(shutdown);
     }
     for device in &shutdown.wipes {
-        match table::blank(device) {
+        match partition_table::blank(device) {
             Ok(()) => say(&format!("{} is blank", device.display())),
             Err(error) => warn(&format!("{} is not wiped: {error}", device.display())),
         }
@@ -190,7 +190,7 @@ pub(crate) fn reboot_on_panic() {
         podium_init::stderr::flush();
         note(&why);
         signal_all(Signal::SIGKILL);
-        mirrors::release_gates();
+        replicated_volumes::release_gates();
         file_systems::sync();
         std::process::exit(1);
     }));

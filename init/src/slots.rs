@@ -28,15 +28,15 @@ use crate::os_image::{OsImageId, OsVersion};
 
 mod device;
 mod directory;
+mod fat32;
 mod plan;
-mod volume;
 
 #[cfg(test)]
 mod tests;
 
 pub use device::{Partition, SlotsError};
-pub use plan::NoRoom;
-pub use volume::{Damaged, fuzz};
+pub use fat32::{FatError, fuzz};
+pub use plan::NoSpace;
 
 /// Where the boot manager looks for images.
 const FOLDER: &str = "EFI/Linux";
@@ -55,7 +55,7 @@ pub struct Slot {
     /// Whether it was staged beside another build of its version.
     pub rebuild: bool,
     /// None: blessed.
-    pub tries: Option<Tries>,
+    pub tries: Option<BootCounter>,
     /// The file's size.
     pub bytes: u32,
 }
@@ -74,10 +74,12 @@ struct Stem {
 }
 
 impl Stem {
-    fn file_name(self, tries: Option<Tries>) -> String {
+    fn file_name(self, tries: Option<BootCounter>) -> String {
         let prefix = if self.rebuild { "podium2" } else { "podium" };
         match tries {
-            Some(Tries { left, done }) => format!("{prefix}-{}+{left}-{done}.efi", self.version),
+            Some(BootCounter { left, done }) => {
+                format!("{prefix}-{}+{left}-{done}.efi", self.version)
+            }
             None => format!("{prefix}-{}.efi", self.version),
         }
     }
@@ -85,14 +87,14 @@ impl Stem {
 
 /// The counter in a slot's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tries {
+pub struct BootCounter {
     /// How often it may still be tried.
     pub left: u16,
     /// How often it was.
     pub done: u16,
 }
 
-impl Tries {
+impl BootCounter {
     /// An image that is to be tried.
     pub const NEW: Self = Self { left: TRIES, done: 0 };
     /// An image that is not to be tried.
@@ -107,12 +109,12 @@ pub struct Rename {
     /// Which slot.
     pub image: OsImageId,
     /// What its name says from now on.
-    pub tries: Option<Tries>,
+    pub tries: Option<BootCounter>,
 }
 
 /// What is to be done after a boot, and what it shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settled {
+pub struct PostBootPlan {
     /// In this order.
     pub renames: Vec<Rename>,
     /// The version that was to run, and how often it was tried; 0: the boot manager has passed it by, so its file is damaged.
@@ -121,7 +123,7 @@ pub struct Settled {
 
 /// How another version is booted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Preference {
+pub struct BootPreference {
     /// In this order, and after `once`: of a cut in between nothing remains.
     pub renames: Vec<Rename>,
     /// The file's name for the boot manager's variable, if it would not choose this slot by itself.
@@ -134,12 +136,12 @@ pub struct Preference {
 pub struct NoSlot(pub OsVersion);
 
 /// The file name of the first image on a new partition.
-pub fn file_name(version: OsVersion, tries: Option<Tries>) -> String {
+pub fn file_name(version: OsVersion, tries: Option<BootCounter>) -> String {
     Stem { version, rebuild: false }.file_name(tries)
 }
 
 /// Parses a slot's file name.
-fn read_name(name: &str) -> Option<(Stem, Option<Tries>)> {
+fn read_name(name: &str) -> Option<(Stem, Option<BootCounter>)> {
     let name = name.to_ascii_lowercase();
     let (rebuild, name) = match name.strip_suffix(".efi")?.split_once('-')? {
         ("podium", name) => (false, name),
@@ -150,7 +152,7 @@ fn read_name(name: &str) -> Option<(Stem, Option<Tries>)> {
         return Some((Stem { version: name.parse().ok()?, rebuild }, None));
     };
     let (left, done) = counter.split_once('-').unwrap_or((counter, "0"));
-    let tries = Tries { left: left.parse().ok()?, done: done.parse().ok()? };
+    let tries = BootCounter { left: left.parse().ok()?, done: done.parse().ok()? };
     Some((Stem { version: version.parse().ok()?, rebuild }, Some(tries)))
 }
 
@@ -176,19 +178,19 @@ fn rests(slot: &Slot) -> bool {
 }
 
 /// After a boot: a slot with tries left that does not run is put to rest.
-pub fn settle(slots: &[Slot], running: OsImageId) -> Settled {
-    let mut settled = Settled::default();
+pub fn settle(slots: &[Slot], running: OsImageId) -> PostBootPlan {
+    let mut settled = PostBootPlan::default();
     let was_blessed = slots.iter().any(|slot| slot.image == running && slot.tries.is_none());
     for slot in slots.iter().filter(|slot| slot.image != running) {
-        let Tries { left, done } = match slot.tries {
+        let BootCounter { left, done } = match slot.tries {
             Some(tries) => tries,
             // Nobody told the boot manager to start the older one.
-            None if was_blessed && is_newer(slot, slots, running) => Tries::NEW,
+            None if was_blessed && is_newer(slot, slots, running) => BootCounter::NEW,
             None => continue,
         };
         let done = if left > 0 && done == 0 { PASSED_BY } else { done };
         if left > 0 {
-            let tries = Some(Tries { left: 0, done });
+            let tries = Some(BootCounter { left: 0, done });
             settled.renames.push(Rename { image: slot.image, tries });
         }
         if done > 0 {
@@ -203,7 +205,7 @@ pub fn settle(slots: &[Slot], running: OsImageId) -> Settled {
 /// The version that runs stays. Newer ones are put to rest first, then it loses its counter.
 pub fn bless(slots: &[Slot], running: OsImageId) -> Vec<Rename> {
     let newer = slots.iter().filter(|slot| is_newer(slot, slots, running) && !rests(slot));
-    let aside = newer.map(|slot| Rename { image: slot.image, tries: Some(Tries::REST) });
+    let aside = newer.map(|slot| Rename { image: slot.image, tries: Some(BootCounter::REST) });
     let own = slots.iter().filter(|slot| slot.image == running && slot.tries.is_some());
     aside.chain(own.map(|slot| Rename { image: slot.image, tries: None })).collect()
 }
@@ -212,15 +214,19 @@ pub fn bless(slots: &[Slot], running: OsImageId) -> Vec<Rename> {
 ///
 /// # Errors
 /// There is no such version beside the one that runs.
-pub fn prefer(slots: &[Slot], running: OsImageId, wanted: OsVersion) -> Result<Preference, NoSlot> {
+pub fn prefer(
+    slots: &[Slot],
+    running: OsImageId,
+    wanted: OsVersion,
+) -> Result<BootPreference, NoSlot> {
     let mut then = slots.to_vec();
     let slot = then.iter_mut().rfind(|slot| slot.image.version == wanted && slot.image != running);
     let slot = slot.ok_or(NoSlot(wanted))?;
-    slot.tries = Some(Tries::NEW);
+    slot.tries = Some(BootCounter::NEW);
     let (image, stem) = (slot.image, slot.stem());
     let by_itself = chosen(&then) == Some(image);
-    let tries = Some(if by_itself { Tries::NEW } else { Tries::ONCE });
-    Ok(Preference {
+    let tries = Some(if by_itself { BootCounter::NEW } else { BootCounter::ONCE });
+    Ok(BootPreference {
         renames: vec![Rename { image, tries }],
         once: (!by_itself).then(|| stem.file_name(tries)),
     })

@@ -13,7 +13,7 @@ const QUEUE_BYTES: usize = 256 << 10;
 /// How long a stopped console can delay an exit or a reboot.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static QUEUE: LazyLock<Arc<Queue>> = LazyLock::new(|| Queue::start(Unlocked));
+static QUEUE: LazyLock<Arc<Queue>> = LazyLock::new(|| Queue::start(RawStderr));
 
 /// Queues one message. The first call starts the writer thread, which inherits the caller's signal mask.
 pub fn write(message: &[u8]) {
@@ -66,9 +66,9 @@ impl Write for Writer {
 }
 
 /// Standard error without the standard library's lock, which a blocked write would keep from other threads.
-struct Unlocked;
+struct RawStderr;
 
-impl Write for Unlocked {
+impl Write for RawStderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         Ok(rustix::io::write(io::stderr(), bytes)?)
     }

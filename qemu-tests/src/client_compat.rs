@@ -19,7 +19,7 @@ use crate::tools::Tool;
 
 pub use commands::{Command, HELM, KUBECTL};
 pub use libraries::{Language, STEPS};
-pub use listeners::Listening;
+pub use listeners::ListeningCommand;
 pub use operators::{kettles, operators, wheels};
 
 /// Where the files are that commands name.
@@ -69,13 +69,13 @@ impl Client {
 }
 
 /// What came of something for each client: how long it took, or why it failed.
-pub type Cells = Vec<anyhow::Result<Duration>>;
+pub type ClientResults = Vec<anyhow::Result<Duration>>;
 
 /// What came of commands.
 #[derive(Debug, Default)]
 pub struct Table {
     clients: Vec<String>,
-    rows: Vec<(String, Cells)>,
+    rows: Vec<(String, ClientResults)>,
 }
 
 impl Table {
@@ -97,7 +97,7 @@ impl Table {
     ) -> anyhow::Result<Self> {
         let mut table = Self::new(clients.iter().map(|it| it.namespace.clone()).collect());
         for command in commands {
-            let cells: Cells = if command.0.contains("NODE") {
+            let cells: ClientResults = if command.0.contains("NODE") {
                 clients.iter().map(|client| client.run(*command, node)).collect()
             } else {
                 side_by_side(clients, |client| client.run(*command, node))
@@ -111,7 +111,7 @@ impl Table {
     ///
     /// # Errors
     /// A cell is a failure, and one is the end (`stop`).
-    pub fn add(&mut self, what: &str, mut cells: Cells, stop: bool) -> anyhow::Result<()> {
+    pub fn add(&mut self, what: &str, mut cells: ClientResults, stop: bool) -> anyhow::Result<()> {
         let failed = cells.iter().position(Result::is_err).filter(|_| stop);
         if let Some(failed) = failed {
             cells.swap_remove(failed)?;
@@ -154,7 +154,7 @@ impl Table {
 pub fn side_by_side<T: Sync>(
     all: &[T],
     work: impl Fn(&T) -> anyhow::Result<Duration> + Sync,
-) -> Cells {
+) -> ClientResults {
     std::thread::scope(|scope| {
         let running: Vec<_> = all.iter().map(|one| scope.spawn(|| work(one))).collect();
         let ended = running.into_iter().map(std::thread::ScopedJoinHandle::join);

@@ -17,7 +17,7 @@ mod image;
 mod protocol;
 mod writer;
 
-pub use failure::Loss;
+pub use failure::MachineFault;
 
 use protocol::Connection;
 use writer::Writer;

@@ -30,7 +30,7 @@ const COLLECTION: &str = "/api/v1/namespaces/default/configmaps";
 
 /// How many clients do what.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
+pub struct LoadProfile {
     /// Writers at each machine.
     pub writers: usize,
     /// Readers at each machine.
@@ -129,7 +129,11 @@ impl Clients {
     ///
     /// # Errors
     /// The registers cannot be made.
-    pub fn start(cluster: &mut Cluster, machines: &[u16], load: Load) -> anyhow::Result<Self> {
+    pub fn start(
+        cluster: &mut Cluster,
+        machines: &[u16],
+        load: LoadProfile,
+    ) -> anyhow::Result<Self> {
         let mut session = Session::new(cluster.api()?, ANSWER_LIMIT);
         for register in 0..load.registers {
             // One of an earlier scenario would hold its last value, and a history begins with 0.

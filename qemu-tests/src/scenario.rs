@@ -27,9 +27,9 @@ mod snapshot;
 mod voters;
 
 pub use cli::{podium, refused};
-pub use gateway_client::{SHOP, Visitor};
+pub use gateway_client::{GatewayClient, SHOP};
 pub use pods::client_on;
-pub use replicated_volumes::Replicated;
+pub use replicated_volumes::ReplicaStatus;
 pub use snapshot::frozen;
 
 /// How long a machine may take to become Ready on a busy host.

@@ -14,11 +14,11 @@ const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
 
 /// A copy of the partition.
 #[derive(Debug)]
-pub struct State {
+pub struct StatePartition {
     file: PathBuf,
 }
 
-impl State {
+impl StatePartition {
     /// Copies the partition of `disk`, the journal played back, as a machine does it when it starts.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ mod tests {
     fn what_is_on_state_is_read_and_damage_is_seen() {
         let folder = tempfile::tempdir().expect("a folder");
         let disk = disk(folder.path());
-        let state = State::copy(&disk, folder.path().join("state")).expect("copied");
+        let state = StatePartition::copy(&disk, folder.path().join("state")).expect("copied");
         state.check().expect("whole");
         let copy = state.extract("lib/podium", folder.path()).expect("extracted");
         assert_eq!(std::fs::read(copy.join("word")).expect("a file"), b"kept");
@@ -126,7 +126,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let disk = disk(folder.path());
         fill(&disk).expect("filled");
-        let state = State::copy(&disk, folder.path().join("state")).expect("copied");
+        let state = StatePartition::copy(&disk, folder.path().join("state")).expect("copied");
         state.check().expect("whole");
         let said = run(program("dumpe2fs", &["-h"], &state.file)).expect("it speaks");
         let said = String::from_utf8(said).expect("text");

@@ -8,13 +8,13 @@ use anyhow::ensure;
 use crate::scenario::Rig;
 
 /// A name, and what boots the machines, shows the claim and prints its figures.
-pub type Story = (&'static str, fn() -> anyhow::Result<()>);
+pub type ExtendedScenario = (&'static str, fn() -> anyhow::Result<()>);
 
 /// Runs the tests whose names contain one of `wanted`, or all if it is empty. A failure does not stop the remaining tests.
 ///
 /// # Errors
 /// An argument names none, or some have failed; why is printed.
-pub fn run(wanted: &[String], subjects: &[&[Story]]) -> anyhow::Result<()> {
+pub fn run(wanted: &[String], subjects: &[&[ExtendedScenario]]) -> anyhow::Result<()> {
     let stories = subjects.concat();
     let names: Vec<&str> = stories.iter().map(|(name, _)| *name).collect();
     for text in wanted {

@@ -1,14 +1,14 @@
 //! Other versions of the image under test, made from it in a second, and how machines get them.
 //!
-//! A machine that is on gets one through its API, which checks it ([`Next`]). One that is off finds it in its other slot when it is
+//! A machine that is on gets one through its API, which checks it ([`NextVersion`]). One that is off finds it in its other slot when it is
 //! switched on (`Vm::put`), put there as its node would have done it, but behind all checks.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use podium_image::cpio::Tree;
 use podium_image::derive::{self, Change};
-use podium_image::newc::Tree;
 use podium_init::os_image::OsVersion;
 use podium_local_cluster::boot::OsImage;
 use podium_local_cluster::links::machine_name;
@@ -23,14 +23,14 @@ const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 
 /// An image that others are made from.
 #[derive(Clone, Debug)]
-pub struct Original {
+pub struct BaseImage {
     /// What it calls itself.
     pub version: OsVersion,
     uki: Vec<u8>,
     stub: Vec<u8>,
 }
 
-impl Original {
+impl BaseImage {
     /// Reads it.
     ///
     /// # Errors
@@ -80,18 +80,18 @@ impl Original {
 
 /// A version that the machines do not have yet: the one under test with another number.
 #[derive(Clone, Debug)]
-pub struct Next {
+pub struct NextVersion {
     /// What it calls itself.
     pub version: String,
     digest: String,
     image: Vec<u8>,
 }
 
-impl Next {
+impl NextVersion {
     /// The one after that of an image.
     ///
     /// # Errors
-    /// As of [`Original::read`].
+    /// As of [`BaseImage::read`].
     pub fn after(image: &OsImage) -> anyhow::Result<Self> {
         Self::changed(image, Change::default())
     }
@@ -99,18 +99,18 @@ impl Next {
     /// The same, with a change besides.
     ///
     /// # Errors
-    /// As of [`Original::read`].
+    /// As of [`BaseImage::read`].
     pub fn changed(image: &OsImage, change: Change) -> anyhow::Result<Self> {
-        let original = Original::read(image)?;
+        let original = BaseImage::read(image)?;
         Ok(Self::of(original.next(), original.derive(change)?))
     }
 
     /// The one after the next.
     ///
     /// # Errors
-    /// As of [`Original::read`].
+    /// As of [`BaseImage::read`].
     pub fn second_after(image: &OsImage) -> anyhow::Result<Self> {
-        let original = Original::read(image)?;
+        let original = BaseImage::read(image)?;
         let change = Change { version: original.later(2), ..Change::default() };
         Ok(Self::of(change.version, original.derive_as(&change)?))
     }

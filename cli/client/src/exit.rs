@@ -1,6 +1,6 @@
 //! Exit codes: what a script can tell of a command without reading its words.
 //!
-//! An error is code 1 unless something in its chain was made by [`Exit::because`]. The numbers are promised in docs/podium.md: they are
+//! An error is code 1 unless something in its chain was made by [`ExitReason::because`]. The numbers are promised in docs/podium.md: they are
 //! only ever added to.
 
 use std::fmt;
@@ -19,7 +19,7 @@ Exit codes:
 
 /// Why a command ends without success.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
+pub enum ExitReason {
     /// For a reason that has no code of its own.
     Failed = 1,
     /// The command line is wrong; clap says the same.
@@ -36,7 +36,7 @@ pub enum Exit {
     Late = 7,
 }
 
-impl Exit {
+impl ExitReason {
     /// An error with this code. Without words nothing is printed: the command has said it all.
     pub fn because(self, words: impl Into<String>) -> anyhow::Error {
         anyhow::Error::new(Failure { exit: self, words: words.into() })
@@ -51,7 +51,7 @@ impl Exit {
 
 #[derive(Debug)]
 struct Failure {
-    exit: Exit,
+    exit: ExitReason,
     words: String,
 }
 
@@ -69,9 +69,9 @@ mod tests {
 
     #[test]
     fn the_code_is_found_under_any_context() {
-        let error = Exit::Denied.because("no").context("read n2").context("replace");
-        assert_eq!(Exit::of(&error), Exit::Denied);
+        let error = ExitReason::Denied.because("no").context("read n2").context("replace");
+        assert_eq!(ExitReason::of(&error), ExitReason::Denied);
         assert_eq!(format!("{error:#}"), "replace: read n2: no");
-        assert_eq!(Exit::of(&anyhow::anyhow!("no")), Exit::Failed);
+        assert_eq!(ExitReason::of(&anyhow::anyhow!("no")), ExitReason::Failed);
     }
 }

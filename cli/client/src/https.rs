@@ -18,7 +18,7 @@ mod ca_discovery;
 mod session;
 
 pub use ca_discovery::cluster_authority;
-pub use session::{Breaker, Events, Session};
+pub use session::{AbortHandle, Events, Session};
 
 /// A machine under emulation that is busy booting answers in seconds.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
@@ -27,7 +27,7 @@ const ANSWER_BYTES_MAX: u64 = 64 << 20;
 
 /// A server, and how to trust it.
 #[derive(Clone, Debug)]
-pub struct Https {
+pub struct HttpsClient {
     address: SocketAddr,
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
@@ -35,14 +35,14 @@ pub struct Https {
 
 /// What a server said.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The body, without its transfer coding.
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     /// The body of a successful answer, as JSON.
     ///
     /// # Errors
@@ -54,7 +54,7 @@ impl Answer {
     }
 }
 
-impl Https {
+impl HttpsClient {
     /// A server at `address` whose certificate names `name` and is signed by `ca_pem`.
     ///
     /// # Errors
@@ -100,13 +100,13 @@ impl Https {
     ///
     /// # Errors
     /// The server is not there, is not trusted, or does not speak HTTP/1.1.
-    pub fn get(&self, path: &str) -> anyhow::Result<Answer> {
+    pub fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
         let (_, answer) = self.exchange(path)?;
         Ok(answer)
     }
 
     /// GETs `path` and returns the certificate that the server showed as well.
-    fn exchange(&self, path: &str) -> anyhow::Result<(CertificateDer<'static>, Answer)> {
+    fn exchange(&self, path: &str) -> anyhow::Result<(CertificateDer<'static>, HttpResponse)> {
         self.exchange_in_time(path).map_err(|error| {
             // What a socket's deadline is called by the kernel (socket(7), SO_RCVTIMEO) tells nobody anything.
             let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
@@ -118,7 +118,10 @@ impl Https {
         })
     }
 
-    fn exchange_in_time(&self, path: &str) -> anyhow::Result<(CertificateDer<'static>, Answer)> {
+    fn exchange_in_time(
+        &self,
+        path: &str,
+    ) -> anyhow::Result<(CertificateDer<'static>, HttpResponse)> {
         let socket = TcpStream::connect_timeout(&self.address, ANSWER_DEADLINE)?;
         socket.set_read_timeout(Some(ANSWER_DEADLINE))?;
         socket.set_write_timeout(Some(ANSWER_DEADLINE))?;
@@ -158,7 +161,7 @@ fn roots(ca_pem: &str) -> anyhow::Result<RootCertStore> {
 }
 
 /// Reads a whole HTTP/1.1 response (RFC 9112): by its length, its chunks, or its end.
-fn parse(bytes: &[u8]) -> anyhow::Result<Answer> {
+fn parse(bytes: &[u8]) -> anyhow::Result<HttpResponse> {
     let split =
         bytes.windows(4).position(|window| window == b"\r\n\r\n").context("no HTTP response")?;
     let (head, body) = bytes.split_at(split);
@@ -179,7 +182,7 @@ fn parse(bytes: &[u8]) -> anyhow::Result<Answer> {
     } else {
         body.to_vec()
     };
-    Ok(Answer { status, body })
+    Ok(HttpResponse { status, body })
 }
 
 fn unchunk(mut bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
@@ -206,7 +209,7 @@ mod tests {
     use super::*;
 
     /// A server that gives these answers, one after the other, on one connection.
-    pub(super) fn served(answers: &[&str]) -> Https {
+    pub(super) fn served(answers: &[&str]) -> HttpsClient {
         let key = rcgen::KeyPair::generate().expect("key");
         let params = rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("params");
         let certificate = params.self_signed(&key).expect("certificate");
@@ -235,7 +238,7 @@ mod tests {
                 stream.flush().expect("answer");
             }
         });
-        Https::new(address, "127.0.0.1", &certificate.pem()).expect("client")
+        HttpsClient::new(address, "127.0.0.1", &certificate.pem()).expect("client")
     }
 
     #[test]

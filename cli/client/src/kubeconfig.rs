@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::exit::Exit;
+use crate::exit::ExitReason;
 
 /// A cluster's extension that names more servers. kubectl passes over it, and keeps it.
 const SERVERS: &str = "podium.dev/servers";
@@ -97,19 +97,19 @@ pub fn read(files: &[PathBuf], wanted: Option<&str>) -> anyhow::Result<Context> 
     }
     let names = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
     if all.is_empty() {
-        return Err(Exit::Unreachable.because(format!(
+        return Err(ExitReason::Unreachable.because(format!(
             "no cluster is named, and there is no {names}: say --kubeconfig or --name; `podium up` makes a rig"
         )));
     }
     let mut current = all.iter().filter_map(|(_, config)| config["current-context"].as_str());
     let Some(wanted) = wanted.or_else(|| current.find(|name| !name.is_empty())) else {
-        return Err(Exit::Unreachable.because(format!(
+        return Err(ExitReason::Unreachable.because(format!(
             "no cluster is named, and there is no current context in {names}: say --context or --name"
         )));
     };
     let find = |kind: &str, name: &str| {
         all.iter().find_map(|(file, config)| entry(file, config, kind, name)).ok_or_else(|| {
-            Exit::Unreachable.because(format!(
+            ExitReason::Unreachable.because(format!(
                 "there is no {kind} {name:?} in {names}; `kubectl config get-contexts` shows what there is"
             ))
         })

@@ -20,7 +20,7 @@ use crate::console::tail;
 use crate::layout::Layout;
 use crate::links::{Links, machine_name};
 use crate::registry::{self, Registry};
-use crate::topology::Wiring;
+use crate::topology::Topology;
 use crate::vm::{Vm, VmOptions};
 use crate::{Provider, native};
 
@@ -100,7 +100,7 @@ pub struct ClusterOptions {
     /// What the cluster runs as soon as it has formed.
     pub application: Application,
     /// On which subnets the machines are, and whether those have IPv6.
-    pub wiring: Wiring,
+    pub wiring: Topology,
 }
 
 /// What a cluster runs without being asked.
@@ -152,7 +152,7 @@ impl ClusterOptions {
             seed: None,
             adjust_one: |_, _| {},
             application: Application::default(),
-            wiring: Wiring::default(),
+            wiring: Topology::default(),
         }
     }
 
@@ -176,7 +176,7 @@ impl ClusterOptions {
 }
 
 /// What machines are put on: made by [`Cluster::prepare`], or kept in a snapshot.
-pub(crate) struct Base {
+pub(crate) struct ClusterBase {
     pub(crate) native: Option<Arc<native::Host>>,
     pub(crate) image: OsImage,
     pub(crate) credentials: Credentials,
@@ -201,7 +201,7 @@ pub struct Cluster {
     /// Leads to whichever machine answers.
     api_front: SocketAddr,
     switch: Switch,
-    wiring: Wiring,
+    wiring: Topology,
     pub(crate) is_online: bool,
     links: Links,
     seed: u64,
@@ -247,12 +247,15 @@ impl Cluster {
             registry.as_ref(),
             overlay,
         )?;
-        Self::assemble(options, Base { native, image, credentials, accelerator, registry, configs })
+        Self::assemble(
+            options,
+            ClusterBase { native, image, credentials, accelerator, registry, configs },
+        )
     }
 
     /// Makes disks that are missing and starts the network.
-    pub(crate) fn assemble(options: &ClusterOptions, base: Base) -> anyhow::Result<Self> {
-        let Base { native, image, credentials, accelerator, registry, configs } = base;
+    pub(crate) fn assemble(options: &ClusterOptions, base: ClusterBase) -> anyhow::Result<Self> {
+        let ClusterBase { native, image, credentials, accelerator, registry, configs } = base;
         let (accelerator, accelerator_reason) = accelerator;
         // Native machines keep their sockets in their own directories.
         let sockets = native
@@ -349,7 +352,7 @@ impl Cluster {
 
     /// On which subnets the machines are.
     #[must_use]
-    pub fn wiring(&self) -> &Wiring {
+    pub fn wiring(&self) -> &Topology {
         &self.wiring
     }
 

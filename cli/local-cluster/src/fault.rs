@@ -5,7 +5,7 @@ use podium_switch::{LinkCondition, MacAddress, PortId};
 use serde::{Deserialize, Serialize};
 
 use crate::Cluster;
-use crate::links::{End, LinkFault};
+use crate::links::{LinkEnd, LinkFault};
 
 /// A fault, or the end of one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,14 +94,14 @@ impl Cluster {
 
     /// The switch's port of one end.
     #[must_use]
-    pub fn port(&self, end: End) -> PortId {
+    pub fn port(&self, end: LinkEnd) -> PortId {
         match end {
-            End::Machine(index) => PortId(usize::from(index)),
-            End::Host => self.switch().gateway_port(),
+            LinkEnd::Machine(index) => PortId(usize::from(index)),
+            LinkEnd::Host => self.switch().gateway_port(),
         }
     }
 
-    fn set_link(&self, from: End, to: End, condition: LinkCondition) -> anyhow::Result<()> {
+    fn set_link(&self, from: LinkEnd, to: LinkEnd, condition: LinkCondition) -> anyhow::Result<()> {
         let ports = (self.port(from), self.port(to));
         self.switch()
             .set_condition(ports.0, ports.1, condition)

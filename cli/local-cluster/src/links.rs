@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 /// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum End {
+pub enum LinkEnd {
     /// A machine, from 0.
     Machine(u16),
     /// The host, as the machines see it: their gateway.
     Host,
 }
 
-impl fmt::Display for End {
+impl fmt::Display for LinkEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Machine(index) => f.write_str(&machine_name(*index)),
@@ -33,7 +33,7 @@ impl fmt::Display for End {
     }
 }
 
-impl FromStr for End {
+impl FromStr for LinkEnd {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
@@ -62,9 +62,9 @@ pub fn parse_machine(name: &str) -> anyhow::Result<u16> {
 #[serde(rename_all = "camelCase")]
 pub struct Path {
     /// One end.
-    pub from: End,
+    pub from: LinkEnd,
     /// The other; all machines if left out.
-    pub to: Option<End>,
+    pub to: Option<LinkEnd>,
     /// Only what goes from the one to the other.
     pub one_way: bool,
 }
@@ -94,7 +94,7 @@ pub enum LinkFault {
     Mtu(Path, u16),
     /// Machines of different groups do not reach each other. Those that no group names are a group of their own, and all reach
     /// the host if no group names it. Another partition before is over.
-    Partition(Vec<Vec<End>>),
+    Partition(Vec<Vec<LinkEnd>>),
     /// The machine reaches nobody: neither machines nor the host.
     Isolate(u16),
     /// The links are good again; all links without a path.
@@ -105,7 +105,7 @@ pub enum LinkFault {
 #[derive(Clone, Debug)]
 pub struct Links {
     machines: u16,
-    conditions: BTreeMap<(End, End), LinkCondition>,
+    conditions: BTreeMap<(LinkEnd, LinkEnd), LinkCondition>,
 }
 
 impl Links {
@@ -116,7 +116,7 @@ impl Links {
     }
 
     /// The links that are not good, with what is wrong.
-    pub fn bad(&self) -> impl Iterator<Item = (End, End, LinkCondition)> + '_ {
+    pub fn bad(&self) -> impl Iterator<Item = (LinkEnd, LinkEnd, LinkCondition)> + '_ {
         self.conditions.iter().map(|((from, to), condition)| (*from, *to, *condition))
     }
 
@@ -130,7 +130,10 @@ impl Links {
     ///
     /// # Errors
     /// The rig has no such machine, a link has one end, or a rate is above 1000. Then nothing has changed.
-    pub fn apply(&mut self, fault: &LinkFault) -> anyhow::Result<Vec<(End, End, LinkCondition)>> {
+    pub fn apply(
+        &mut self,
+        fault: &LinkFault,
+    ) -> anyhow::Result<Vec<(LinkEnd, LinkEnd, LinkCondition)>> {
         let mut changes = Vec::new();
         match fault {
             LinkFault::Cut(path) => self.change(path, |link| link.cut = true, &mut changes)?,
@@ -157,7 +160,7 @@ impl Links {
             }
             LinkFault::Partition(groups) => self.partition(groups, &mut changes)?,
             LinkFault::Isolate(index) => {
-                let from = End::Machine(*index);
+                let from = LinkEnd::Machine(*index);
                 self.check(from)?;
                 for to in self.ends().into_iter().filter(|to| *to != from) {
                     for (a, b) in [(from, to), (to, from)] {
@@ -179,8 +182,8 @@ impl Links {
 
     fn partition(
         &mut self,
-        groups: &[Vec<End>],
-        changes: &mut Vec<(End, End, LinkCondition)>,
+        groups: &[Vec<LinkEnd>],
+        changes: &mut Vec<(LinkEnd, LinkEnd, LinkCondition)>,
     ) -> anyhow::Result<()> {
         let mut group_of = BTreeMap::new();
         for (number, group) in groups.iter().enumerate() {
@@ -191,8 +194,8 @@ impl Links {
         }
         let all = self.ends();
         for (from, to) in all.iter().flat_map(|from| all.iter().map(move |to| (*from, *to))) {
-            let host_is_free = !group_of.contains_key(&End::Host);
-            let with_host = from == End::Host || to == End::Host;
+            let host_is_free = !group_of.contains_key(&LinkEnd::Host);
+            let with_host = from == LinkEnd::Host || to == LinkEnd::Host;
             if from != to && !(with_host && host_is_free) {
                 let cut = group_of.get(&from) != group_of.get(&to);
                 self.set(from, to, |link| link.cut = cut, changes);
@@ -205,16 +208,18 @@ impl Links {
         &mut self,
         path: &Path,
         change: impl Fn(&mut LinkCondition),
-        changes: &mut Vec<(End, End, LinkCondition)>,
+        changes: &mut Vec<(LinkEnd, LinkEnd, LinkCondition)>,
     ) -> anyhow::Result<()> {
         self.check(path.from)?;
-        let others: Vec<End> = match path.to {
+        let others: Vec<LinkEnd> = match path.to {
             Some(to) => {
                 self.check(to)?;
                 ensure!(to != path.from, "a link has two ends, not {to} twice");
                 vec![to]
             }
-            None => (0..self.machines).map(End::Machine).filter(|to| *to != path.from).collect(),
+            None => {
+                (0..self.machines).map(LinkEnd::Machine).filter(|to| *to != path.from).collect()
+            }
         };
         for to in others {
             self.set(path.from, to, &change, changes);
@@ -227,10 +232,10 @@ impl Links {
 
     fn set(
         &mut self,
-        from: End,
-        to: End,
+        from: LinkEnd,
+        to: LinkEnd,
         change: impl Fn(&mut LinkCondition),
-        changes: &mut Vec<(End, End, LinkCondition)>,
+        changes: &mut Vec<(LinkEnd, LinkEnd, LinkCondition)>,
     ) {
         let before = self.conditions.get(&(from, to)).copied().unwrap_or_default();
         let mut condition = before;
@@ -245,13 +250,13 @@ impl Links {
         }
     }
 
-    fn ends(&self) -> BTreeSet<End> {
-        (0..self.machines).map(End::Machine).chain([End::Host]).collect()
+    fn ends(&self) -> BTreeSet<LinkEnd> {
+        (0..self.machines).map(LinkEnd::Machine).chain([LinkEnd::Host]).collect()
     }
 
-    fn check(&self, end: End) -> anyhow::Result<()> {
+    fn check(&self, end: LinkEnd) -> anyhow::Result<()> {
         match end {
-            End::Machine(index) if index >= self.machines => {
+            LinkEnd::Machine(index) if index >= self.machines => {
                 bail!("there is no {end}: this cluster has {} machines", self.machines)
             }
             _ => Ok(()),
@@ -259,7 +264,7 @@ impl Links {
     }
 }
 
-fn faults(from: End, to: End, link: &LinkCondition) -> Vec<LinkFault> {
+fn faults(from: LinkEnd, to: LinkEnd, link: &LinkCondition) -> Vec<LinkFault> {
     let path = Path { from, to: Some(to), one_way: true };
     let LinkCondition { delay, jitter, .. } = *link;
     let (loss, duplicate, reorder) =
@@ -307,25 +312,25 @@ pub fn describe(condition: &LinkCondition) -> String {
 mod tests {
     use super::*;
 
-    const N1: End = End::Machine(0);
-    const N2: End = End::Machine(1);
-    const N3: End = End::Machine(2);
+    const N1: LinkEnd = LinkEnd::Machine(0);
+    const N2: LinkEnd = LinkEnd::Machine(1);
+    const N3: LinkEnd = LinkEnd::Machine(2);
 
-    fn between(from: End, to: End) -> Path {
+    fn between(from: LinkEnd, to: LinkEnd) -> Path {
         Path { from, to: Some(to), one_way: false }
     }
 
-    fn cut(links: &Links) -> BTreeSet<(End, End)> {
+    fn cut(links: &Links) -> BTreeSet<(LinkEnd, LinkEnd)> {
         links.bad().filter(|(_, _, it)| it.cut).map(|(from, to, _)| (from, to)).collect()
     }
 
     #[test]
     fn names_lead_to_machines_and_back() {
-        assert_eq!("n3".parse::<End>().expect("a machine"), N3);
-        assert_eq!("host".parse::<End>().expect("the host"), End::Host);
+        assert_eq!("n3".parse::<LinkEnd>().expect("a machine"), N3);
+        assert_eq!("host".parse::<LinkEnd>().expect("the host"), LinkEnd::Host);
         assert_eq!(N3.to_string(), "n3");
         for wrong in ["n0", "n", "3", "", "m1", "n-1", "n99999"] {
-            assert!(wrong.parse::<End>().is_err(), "{wrong:?}");
+            assert!(wrong.parse::<LinkEnd>().is_err(), "{wrong:?}");
         }
     }
 
@@ -347,16 +352,19 @@ mod tests {
         assert_eq!(cut(&links), [(N1, N2), (N2, N1), (N1, N3), (N3, N1)].into());
         links.apply(&LinkFault::Partition(vec![vec![N1, N2], vec![N3]])).expect("another");
         assert_eq!(cut(&links), [(N1, N3), (N3, N1), (N2, N3), (N3, N2)].into());
-        let with_host = vec![vec![N1], vec![N2, N3, End::Host]];
+        let with_host = vec![vec![N1], vec![N2, N3, LinkEnd::Host]];
         links.apply(&LinkFault::Partition(with_host)).expect("a third");
-        assert!(cut(&links).contains(&(N1, End::Host)) && !cut(&links).contains(&(N2, End::Host)));
+        assert!(
+            cut(&links).contains(&(N1, LinkEnd::Host))
+                && !cut(&links).contains(&(N2, LinkEnd::Host))
+        );
     }
 
     #[test]
     fn an_isolated_machine_reaches_nobody_and_the_others_do() {
         let mut links = Links::new(3);
         links.apply(&LinkFault::Isolate(2)).expect("isolated");
-        for other in [N1, N2, End::Host] {
+        for other in [N1, N2, LinkEnd::Host] {
             assert!(cut(&links).contains(&(N3, other)) && cut(&links).contains(&(other, N3)));
         }
         assert_eq!(cut(&links).len(), 6);
@@ -382,7 +390,7 @@ mod tests {
     fn what_is_wrong_can_be_done_to_good_links_again() {
         let mut links = Links::new(2);
         let delay = Duration::from_millis(100);
-        let host = Path { from: N1, to: Some(End::Host), one_way: true };
+        let host = Path { from: N1, to: Some(LinkEnd::Host), one_way: true };
         for fault in [
             LinkFault::Cut(host),
             LinkFault::Delay { path: between(N1, N2), delay, jitter: delay },
@@ -406,7 +414,7 @@ mod tests {
         let path = Path { from: N1, to: None, one_way: true };
         let changes = links.apply(&LinkFault::Loss(path, 100)).expect("a loss");
         let ends: Vec<_> = changes.iter().map(|(from, to, _)| (*from, *to)).collect();
-        assert_eq!(ends, [(N1, N2), (N1, N3), (N1, End::Machine(3))]);
+        assert_eq!(ends, [(N1, N2), (N1, N3), (N1, LinkEnd::Machine(3))]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_init::config::document;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 
@@ -142,7 +142,7 @@ impl Registry {
             .stdout(Stdio::null())
             .stderr(std::fs::File::create(&said)?);
         let mut process = Child::spawn(command)?;
-        let https = Https::new(self.address, "127.0.0.1", &self.ca_pem)?;
+        let https = HttpsClient::new(self.address, "127.0.0.1", &self.ca_pem)?;
         let deadline = Instant::now() + START_DEADLINE;
         let up = if self.users.is_some() { 401 } else { 200 };
         while !https.get("/v2/").is_ok_and(|answer| answer.status == up) {
@@ -200,7 +200,7 @@ impl Registry {
     /// It is no image archive, or the registry does not take an image.
     pub fn push_archive(&mut self, file: &Path) -> anyhow::Result<()> {
         let _alone = debian::alone(&self.folder)?;
-        for archive::Archived { source, name } in archive::images(file)? {
+        for archive::ArchivedImage { source, name } in archive::images(file)? {
             self.copy(&source, &name.repository, &name.tag)?;
             self.hosts.insert(name.host);
         }

@@ -24,18 +24,18 @@ use podium_switch::{Outbound, OutsidePort};
 use serde::{Deserialize, Serialize};
 
 use crate::boot::{Firmware, OsImage};
-use crate::cluster::{Base, GATEWAY};
+use crate::cluster::{ClusterBase, GATEWAY};
 use crate::disk::copy_sparse;
 use crate::layout::Layout;
 use crate::links::{LinkFault, machine_name};
 use crate::registry::Registry;
-use crate::topology::Wiring;
+use crate::topology::Topology;
 use crate::vm::{UEFI_VARIABLES, Vm};
 use crate::{Cluster, ClusterOptions};
 
 mod compatibility;
 
-use compatibility::Needs;
+use compatibility::HostRequirements;
 
 const RECORD: &str = "snapshot.json";
 const CONFIG: &str = "machine.yaml";
@@ -54,12 +54,12 @@ pub struct Snapshot {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Record {
-    needs: Needs,
+    needs: HostRequirements,
     hardware: Hardware,
     /// By the rig's clock.
     saved_at: Timestamp,
     #[serde(default)]
-    wiring: Wiring,
+    wiring: Topology,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     online: bool,
     links: Vec<LinkFault>,
@@ -259,7 +259,7 @@ impl Snapshot {
             let own = layout.machine(index).join(CONFIG);
             if own.exists() { own } else { layout.machine_config() }
         };
-        let base = Base {
+        let base = ClusterBase {
             native: None,
             image: OsImage::open(&options.image)?,
             credentials: Credentials::open(&layout.cluster())?,
@@ -328,7 +328,7 @@ impl Record {
         let (accelerator, has_registry) = (cluster.accelerator().0, cluster.registry().is_some());
         let vm = cluster.machine(0);
         let hardware = Hardware::of(vm)?;
-        let needs = Needs::of(vm.image(), accelerator, has_registry.then_some(&layout))?;
+        let needs = HostRequirements::of(vm.image(), accelerator, has_registry.then_some(&layout))?;
         let machine = |index| Machine {
             address: cluster.address(index),
             power: match (on.contains(&index), running.contains(&index)) {

@@ -17,7 +17,7 @@ use crate::links::{machine_name, parse_machine};
 /// How machines are connected; by default all to the LAN, with IPv4 alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Wiring {
+pub struct Topology {
     /// Those beside the LAN, which has all other machines.
     pub subnets: Vec<Subnet>,
     /// Whether the router advertises a prefix of IPv6 on each subnet that is not behind NAT.
@@ -34,7 +34,7 @@ pub struct Subnet {
     pub nat: bool,
 }
 
-impl Wiring {
+impl Topology {
     /// The first address of a machine.
     #[must_use]
     pub fn address(&self, machine: u16) -> Ipv4Addr {
@@ -106,21 +106,21 @@ impl fmt::Display for Subnet {
 mod tests {
     use super::*;
 
-    fn wiring(open: &str, hidden: &str) -> Wiring {
+    fn wiring(open: &str, hidden: &str) -> Topology {
         let hidden = Subnet { nat: true, ..hidden.parse().expect("names") };
-        Wiring { subnets: vec![open.parse().expect("names"), hidden], ipv6: false }
+        Topology { subnets: vec![open.parse().expect("names"), hidden], ipv6: false }
     }
 
     #[test]
     fn the_config_names_who_can_be_called() {
         let peers = wiring("n2,n3", "n4").peers(4);
         assert_eq!(peers, ["10.77.0.10", "10.77.1.11", "10.77.1.12"]);
-        assert!(Wiring::default().peers(4).is_empty());
+        assert!(Topology::default().peers(4).is_empty());
     }
 
     #[test]
     fn a_machine_is_there_and_on_one_subnet() {
-        let refusal = |wiring: Wiring| wiring.check(3).expect_err("refused").to_string();
+        let refusal = |wiring: Topology| wiring.check(3).expect_err("refused").to_string();
         assert_eq!(refusal(wiring("n2", "n2")), "n2 is on two subnets");
         assert_eq!(refusal(wiring("n2", "n4")), "there is no n4: this cluster has 3 machines");
     }

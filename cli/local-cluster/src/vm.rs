@@ -24,7 +24,7 @@ use crate::links::machine_name;
 use crate::native;
 use crate::process::Child;
 use crate::qmp::Qmp;
-use crate::write_cache::{self, Chance, Lost};
+use crate::write_cache::{self, LostWrites, Rng};
 use crate::write_log::WriteLog;
 
 mod migration;
@@ -89,7 +89,7 @@ pub struct Vm {
     image: OsImage,
     folder: PathBuf,
     sockets: PathBuf,
-    running: Option<Running>,
+    running: Option<QemuProcess>,
     /// Replaces QEMU.
     native: Option<native::Machine>,
     boots: u32,
@@ -98,7 +98,7 @@ pub struct Vm {
 }
 
 #[derive(Debug)]
-struct Running {
+struct QemuProcess {
     process: Child,
     qmp: Qmp,
     paused: bool,
@@ -303,7 +303,7 @@ impl Vm {
         let _tpm = self.board.start_tpm(&self.socket("tpm"))?;
         let mut process = Child::spawn(command)?;
         match Qmp::connect(&self.socket("qmp")) {
-            Ok(qmp) => self.running = Some(Running { process, qmp, paused: false, _tpm }),
+            Ok(qmp) => self.running = Some(QemuProcess { process, qmp, paused: false, _tpm }),
             Err(error) => {
                 process.kill()?;
                 return Err(self.explained(error));
@@ -340,7 +340,7 @@ impl Vm {
     ///
     /// # Errors
     /// The machine is off or its disk has no such cache, QEMU cannot be killed, or the disk cannot be made.
-    pub fn cut_power_and_cache(&mut self, chance: &mut Chance) -> anyhow::Result<Lost> {
+    pub fn cut_power_and_cache(&mut self, chance: &mut Rng) -> anyhow::Result<LostWrites> {
         if !self.options.volatile_cache || self.running.is_none() {
             bail!("{} is off or its disk has no volatile cache", self.name());
         }

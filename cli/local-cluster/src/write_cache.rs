@@ -14,7 +14,7 @@ use crate::write_log::WriteLog;
 
 /// What a cut did to the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lost {
+pub struct LostWrites {
     /// Writes before the last flush; all are there.
     pub flushed: u64,
     /// Later writes that are there nevertheless.
@@ -27,9 +27,9 @@ pub struct Lost {
 
 /// A repeatable source of numbers (SplitMix64).
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Chance {
+impl Rng {
     /// The same numbers for the same seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -59,11 +59,11 @@ pub(crate) fn drive(disk: &Path, log: &Path) -> String {
 }
 
 /// Brings `disk`, a copy of what it was at power-on, to what a cut at the end of `log` leaves.
-pub(crate) fn replay(log: &Path, disk: &Path, chance: &mut Chance) -> anyhow::Result<Lost> {
+pub(crate) fn replay(log: &Path, disk: &Path, chance: &mut Rng) -> anyhow::Result<LostWrites> {
     let log = WriteLog::open(log)?;
     let disk = File::options().write(true).open(disk)?;
     let flushed = log.unflushed(log.entries().len()).start;
-    let mut lost = Lost::default();
+    let mut lost = LostWrites::default();
     for (number, entry) in log.entries().iter().enumerate().filter(|(_, entry)| entry.sectors > 0) {
         let fate = if entry.is_forced() { 2 } else { chance.below(4) };
         let sectors = match fate {
@@ -106,10 +106,10 @@ mod tests {
         let folder = tempfile::tempdir().expect("folder");
         let (log, path) = (folder.path().join("log"), folder.path().join("disk"));
         write(&log, &entries);
-        let mut seen = Lost::default();
+        let mut seen = LostWrites::default();
         for seed in 0..200 {
             std::fs::write(&path, vec![0; 8 * 512]).expect("disk");
-            let lost = replay(&log, &path, &mut Chance::new(seed)).expect("replay");
+            let lost = replay(&log, &path, &mut Rng::new(seed)).expect("replay");
             let disk: Vec<u8> =
                 std::fs::read(&path).expect("disk").into_iter().step_by(512).collect();
             assert_eq!((disk[0], disk[4], lost.flushed), (1, 4, 1), "seed {seed}");

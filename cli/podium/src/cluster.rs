@@ -1,6 +1,6 @@
 //! The commands for any cluster, wherever its machines are.
 //!
-//! A command flattens [`crate::connect::Where`] into its options and asks it for the API; it tells its result by [`crate::output::tell`].
+//! A command flattens [`crate::connect::ClusterArgs`] into its options and asks it for the API; it tells its result by [`crate::output::tell`].
 //! None reads a rig's folder by itself.
 
 use std::net::SocketAddr;
@@ -8,25 +8,25 @@ use std::path::Path;
 
 use clap::{Args, Subcommand};
 
-use crate::connect::Where;
-use voters::Word;
+use crate::connect::ClusterArgs;
+use voters::VoterAction;
 
 mod backup;
-mod drops;
-pub(crate) mod form;
+pub(crate) mod bootstrap;
+mod dashboard;
 mod kubeconfig;
-pub(crate) mod load;
+pub(crate) mod load_image;
 mod logs;
 pub(crate) mod machine;
 pub(crate) mod new;
 pub(crate) mod objects;
-mod page;
-mod path;
+mod packet_drops;
 mod recover;
 mod rotate;
+mod service_path;
 mod status;
 mod store_keys;
-mod support;
+mod support_bundle;
 mod token;
 mod top;
 mod upgrade;
@@ -43,18 +43,18 @@ pub(crate) enum Command {
     /// Diagnose the cluster or one object, and suggest a fix.
     Why(why::Options),
     /// Trace connectivity from a pod to a Service.
-    Path(path::Options),
+    Path(service_path::Options),
     /// Show recently dropped packets and the reason for each.
-    Drops(drops::Options),
+    Drops(packet_drops::Options),
     /// Watch problems and the resource usage of nodes and pods.
     Top(top::Options),
     /// Print a read-only login link for the dashboard.
     #[command(visible_alias = "dashboard")]
-    Page(page::Options),
+    Page(dashboard::Options),
     /// Print the log of a machine or a pod, including past boots and deleted pods.
     Logs(logs::Options),
     /// Write a support bundle of logs and status, without secrets.
-    Support(support::Options),
+    Support(support_bundle::Options),
     /// Print the admin kubeconfig, or merge it into yours.
     Kubeconfig(kubeconfig::Options),
     /// Add, list and remove users.
@@ -64,24 +64,24 @@ pub(crate) enum Command {
     Volumes(volumes::Options),
     /// Rotate the CA, token signing key, admin key or encryption keys.
     #[command(subcommand)]
-    Rotate(rotate::What),
+    Rotate(rotate::RotateCommand),
     /// Create, list and revoke join tokens.
     #[command(subcommand)]
     Token(token::Command),
     /// List voters (control-plane machines) and eligible machines.
-    Voters(Where),
+    Voters(ClusterArgs),
     /// Make a machine a voter in place of another.
-    Promote(machine::Machine),
+    Promote(machine::MachineArgs),
     /// Make a voter a worker once a replacement is available.
-    Demote(machine::Machine),
+    Demote(machine::MachineArgs),
     /// Replace a voter immediately, without waiting for it to recover.
-    Replace(machine::Machine),
+    Replace(machine::MachineArgs),
     /// Destructive: permanently ban a compromised machine.
-    Expel(machine::Machine),
+    Expel(machine::MachineArgs),
     /// Load container images onto machines, or list loaded images.
-    Load(load::Options),
+    Load(load_image::Options),
     /// Unpin a loaded image so that it can be garbage-collected.
-    Unload(load::Unload),
+    Unload(load_image::UnloadArgs),
     /// Upgrade or roll back all machines, or show upgrade progress.
     Upgrade(upgrade::Options),
     /// Destructive: force a single-voter cluster after quorum is lost.
@@ -108,24 +108,24 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Status(options) => status::run(dir, &options),
         Command::Why(options) => why::run(dir, &options),
-        Command::Drops(options) => drops::run(dir, &options),
-        Command::Path(options) => path::run(dir, &options),
+        Command::Drops(options) => packet_drops::run(dir, &options),
+        Command::Path(options) => service_path::run(dir, &options),
         Command::Top(options) => top::run(dir, &options),
-        Command::Page(options) => page::run(dir, &options),
+        Command::Page(options) => dashboard::run(dir, &options),
         Command::Logs(options) => logs::run(dir, &options),
-        Command::Support(options) => support::run(dir, &options),
+        Command::Support(options) => support_bundle::run(dir, &options),
         Command::Kubeconfig(options) => kubeconfig::run(dir, &options),
         Command::User(command) => user::run(dir, &command),
         Command::Volumes(options) => volumes::run(dir, &options),
         Command::Rotate(what) => rotate::run(dir, &what),
         Command::Token(command) => token::run(dir, &command),
         Command::Voters(at) => voters::list(dir, &at),
-        Command::Promote(machine) => voters::say(dir, &machine, Word::Promote),
-        Command::Demote(machine) => voters::say(dir, &machine, Word::Demote),
-        Command::Replace(machine) => voters::say(dir, &machine, Word::Replace),
-        Command::Expel(machine) => voters::say(dir, &machine, Word::Expel),
-        Command::Load(options) => load::run(dir, &options),
-        Command::Unload(options) => load::unload(dir, &options),
+        Command::Promote(machine) => voters::say(dir, &machine, VoterAction::Promote),
+        Command::Demote(machine) => voters::say(dir, &machine, VoterAction::Demote),
+        Command::Replace(machine) => voters::say(dir, &machine, VoterAction::Replace),
+        Command::Expel(machine) => voters::say(dir, &machine, VoterAction::Expel),
+        Command::Load(options) => load_image::run(dir, &options),
+        Command::Unload(options) => load_image::unload(dir, &options),
         Command::Upgrade(options) => upgrade::run(dir, &options),
         Command::Backup(command) => backup::run(dir, &command),
         Command::Restore(options) => backup::restore::run(dir, &options),

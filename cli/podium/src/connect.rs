@@ -9,7 +9,7 @@
 //! 4. The rig `demo`, if there is one here. Also if it is down: a command that was meant for it must not reach another cluster.
 //! 5. `~/.kube/config`.
 //!
-//! A command flattens [`Where`] into its options, and calls [`Where::api`]. Nothing here makes a file or a folder.
+//! A command flattens [`ClusterArgs`] into its options, and calls [`ClusterArgs::api`]. Nothing here makes a file or a folder.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use podium_client::credentials::Credentials;
-use podium_client::exit::Exit;
-use podium_client::https::{Https, cluster_authority};
+use podium_client::exit::ExitReason;
+use podium_client::https::{HttpsClient, cluster_authority};
 use podium_client::kubeconfig::{self, Context};
 use podium_local_cluster::layout::Layout;
 use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
@@ -39,7 +39,7 @@ const COMMON_NAME: &str = "kubernetes";
 
 /// Which cluster.
 #[derive(Debug, Args)]
-pub(crate) struct Where {
+pub(crate) struct ClusterArgs {
     /// Kubeconfig file. Defaults to `$KUBECONFIG`, then the local cluster `demo` if it exists, then `~/.kube/config`.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "credentials"], help_heading = HEADING)]
     kubeconfig: Option<PathBuf>,
@@ -47,12 +47,12 @@ pub(crate) struct Where {
     #[arg(long, conflicts_with_all = ["name", "credentials"], help_heading = HEADING)]
     context: Option<String>,
     #[command(flatten)]
-    secrets: Secrets,
+    secrets: SecretsDir,
 }
 
 /// A cluster by the folder with its token and its administrator's key.
 #[derive(Debug, Args)]
-pub(crate) struct Secrets {
+pub(crate) struct SecretsDir {
     /// Name of a local cluster, or of one created by `podium cluster new`.
     #[arg(long, value_parser = cluster_name, help_heading = HEADING)]
     name: Option<String>,
@@ -64,7 +64,7 @@ pub(crate) struct Secrets {
     credentials: Option<PathBuf>,
 }
 
-impl Where {
+impl ClusterArgs {
     /// The cluster's API.
     pub(crate) fn api(&self, dir: &Path) -> anyhow::Result<Api> {
         if !self.is_by_kubeconfig(dir) {
@@ -107,7 +107,7 @@ impl Where {
     }
 
     fn is_by_kubeconfig(&self, dir: &Path) -> bool {
-        let Secrets { name, endpoint, credentials } = &self.secrets;
+        let SecretsDir { name, endpoint, credentials } = &self.secrets;
         if self.kubeconfig.is_some() || self.context.is_some() {
             return true;
         }
@@ -124,7 +124,7 @@ impl Where {
     }
 }
 
-impl Secrets {
+impl SecretsDir {
     /// Those of a rig.
     pub(crate) fn of(rig: &Layout) -> Self {
         Self { name: Some(rig.name().to_owned()), endpoint: Vec::new(), credentials: None }
@@ -144,7 +144,7 @@ impl Secrets {
     pub(crate) fn api(&self, dir: &Path) -> anyhow::Result<Api> {
         let (name, folder) = (self.name(), self.folder(dir));
         let credentials = Credentials::open(&folder).map_err(|error| {
-            Exit::Unreachable.because(format!(
+            ExitReason::Unreachable.because(format!(
                 "cluster {name} has no secrets here ({error:#}): name their folder with --credentials, or a kubeconfig's \
                  cluster with --context; `podium up --name {name}` makes a rig"
             ))
@@ -154,7 +154,7 @@ impl Secrets {
             None => servers::urls(&self.endpoint)?,
         };
         if urls.is_empty() {
-            return Err(Exit::Unreachable.because(format!(
+            return Err(ExitReason::Unreachable.because(format!(
                 "where are the machines of cluster {name}? Name one with --endpoint; after `podium kubeconfig --merge --name {name} \
                  --endpoint ADDRESS` neither is needed"
             )));
@@ -185,7 +185,7 @@ impl Secrets {
 
 /// Whether a machine is reached at an address that its certificate does not name: a cloud's public one, or a balancer's.
 fn is_disguised(address: SocketAddr, authority: &str) -> bool {
-    let session = Https::new(address, &address.ip().to_string(), authority)
+    let session = HttpsClient::new(address, &address.ip().to_string(), authority)
         .and_then(|https| https.session_within(api::READ_LIMIT));
     let Err(error) = session else { return false };
     let cause = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);

@@ -19,24 +19,24 @@ use crate::{output, progress, secret};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Build the OS image: a UKI, a separate kernel and initramfs, and a raw disk.
-    Build(Build),
+    Build(BuildArgs),
     /// Update the lock file to the newest package of each series.
-    Pin(Pin),
+    Pin(PinArgs),
     /// Generate an image signing key and print its config entry.
-    Key(Key),
+    Key(KeyArgs),
     /// Sign an image, writing IMAGE.sig.
-    Sign(Sign),
+    Sign(SignArgs),
     /// Generate a key for Secure Boot and TPM policies, with enrollment files.
     SecureBootKey(SecureBootKey),
     /// Create an installer ISO for a CD or USB drive.
-    Iso(Iso),
+    Iso(IsoArgs),
     /// Create a disk image for a hypervisor or cloud.
-    Disk(Disk),
+    Disk(DiskArgs),
 }
 
 /// What to build from.
 #[derive(Debug, Args)]
-pub(crate) struct Build {
+pub(crate) struct BuildArgs {
     /// Directory with the static binaries init, node and shim. Defaults to this executable's directory.
     #[arg(long)]
     programs: Option<PathBuf>,
@@ -89,7 +89,7 @@ pub(crate) struct SecureBootKey {
 
 /// What a medium or a disk is made of.
 #[derive(Debug, Args)]
-struct Export {
+struct ExportArgs {
     /// Output file.
     out: PathBuf,
     /// OS image directory. Defaults to `image` under `--dir`.
@@ -102,9 +102,9 @@ struct Export {
 
 /// Which medium.
 #[derive(Debug, Args)]
-pub(crate) struct Iso {
+pub(crate) struct IsoArgs {
     #[command(flatten)]
-    export: Export,
+    export: ExportArgs,
     /// Include the enrollment files of this `podium image secure-boot-key` directory, for the firmware menu.
     #[arg(long)]
     secure_boot: Option<PathBuf>,
@@ -112,9 +112,9 @@ pub(crate) struct Iso {
 
 /// Which disk.
 #[derive(Debug, Args)]
-pub(crate) struct Disk {
+pub(crate) struct DiskArgs {
     #[command(flatten)]
-    export: Export,
+    export: ExportArgs,
     /// Disk image format.
     #[arg(long, value_enum, default_value_t = Format::Qcow2)]
     format: Format,
@@ -139,7 +139,7 @@ enum Format {
 
 /// What to renew.
 #[derive(Debug, Args)]
-pub(crate) struct Pin {
+pub(crate) struct PinArgs {
     /// The lock file.
     #[arg(long, default_value = "image/podium-image.lock")]
     lock: PathBuf,
@@ -147,14 +147,14 @@ pub(crate) struct Pin {
 
 /// Where the key goes.
 #[derive(Debug, Args)]
-pub(crate) struct Key {
+pub(crate) struct KeyArgs {
     /// Key file to create. Anyone with this key can run any code on the machines.
     file: PathBuf,
 }
 
 /// What to sign.
 #[derive(Debug, Args)]
-pub(crate) struct Sign {
+pub(crate) struct SignArgs {
     /// PEM PKCS #8 key file, from `podium image key` or openssl.
     #[arg(long)]
     key: PathBuf,
@@ -180,7 +180,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
                 format!("podium image build --secure-boot {folder}"),
             )
         }
-        Command::Iso(Iso { export, secure_boot }) => export.make(dir, |image, config| {
+        Command::Iso(IsoArgs { export, secure_boot }) => export.make(dir, |image, config| {
             let keys = secure_boot.map(|folder| Signer::open(&folder)?.enrolment()).transpose()?;
             export::iso(
                 &std::fs::read(image.uki())?,
@@ -189,7 +189,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
                 &export.out,
             )
         }),
-        Command::Disk(Disk { export, format, size }) => export.make(dir, |image, config| {
+        Command::Disk(DiskArgs { export, format, size }) => export.make(dir, |image, config| {
             export::disk(&image.disk(), (format.into(), size), config, &export.out)
         }),
     }
@@ -207,7 +207,7 @@ impl From<Format> for export::Format {
     }
 }
 
-impl Export {
+impl ExportArgs {
     fn make(
         &self,
         dir: &Path,
@@ -234,7 +234,7 @@ fn make_key(path: &Path) -> anyhow::Result<()> {
     output::tell(&json!({"upgradeKey": key}), format!("cluster.upgradeKeys: [\"{key}\"]"))
 }
 
-fn sign(options: &Sign) -> anyhow::Result<()> {
+fn sign(options: &SignArgs) -> anyhow::Result<()> {
     let read = |path: &Path| std::fs::read(path).with_context(|| path.display().to_string());
     let key = String::from_utf8(read(&options.key)?).context("the key is no PEM")?;
     let signature = SigningKey::read(&key)?.sign(&read(&options.image)?);
@@ -250,7 +250,7 @@ fn tell_file(path: &Path) -> anyhow::Result<()> {
     output::tell(&json!({"file": file}), &file)
 }
 
-fn build_image(dir: &Path, cache: PathBuf, options: Build) -> anyhow::Result<()> {
+fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result<()> {
     let started = Instant::now();
     let own = std::env::current_exe()?;
     let programs = match (options.programs, own.parent()) {

@@ -10,20 +10,20 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use podium_client::exit::{self, Exit};
+use podium_client::exit::{self, ExitReason};
 
-use cluster::{form, machine, new};
+use cluster::{bootstrap, machine, new};
 
 mod cluster;
 mod config;
 mod connect;
+#[cfg(test)]
+mod doc_tests;
 mod help;
 mod image;
 mod kubeconfig_merge;
 mod manual;
 mod output;
-#[cfg(test)]
-mod pages;
 mod progress;
 mod publish;
 mod rig;
@@ -56,10 +56,10 @@ enum Command {
     #[command(subcommand)]
     Config(config::Command),
     /// Destructive: wipe a machine's container images, state or entire disk.
-    Reset(machine::Reset),
+    Reset(machine::ResetArgs),
     /// Bootstrap a cluster with fewer machines than its config expects.
     #[command(visible_alias = "bootstrap")]
-    Form(form::Options),
+    Form(bootstrap::Options),
     /// Generate secrets and machine configs for a new cluster.
     #[command(subcommand)]
     Cluster(Cluster),
@@ -69,9 +69,9 @@ enum Command {
     #[command(subcommand)]
     Image(image::Command),
     /// Bundle the OS image, CLI, manifests and container images for offline use.
-    Bundle(publish::Bundle),
+    Bundle(publish::BundleArgs),
     /// Package built images as a release with checksums, signatures and SBOMs.
-    Release(publish::Release),
+    Release(publish::ReleaseArgs),
     /// Print a shell completion script.
     Completion {
         /// Target shell.
@@ -84,7 +84,7 @@ enum Command {
     },
     /// Own a rig's processes (started by `up` and `snapshot load`).
     #[command(hide = true, subcommand)]
-    Supervise(rig::supervise::Beginning),
+    Supervise(rig::supervise::StartMode),
 }
 
 #[derive(Debug, Subcommand)]
@@ -105,7 +105,7 @@ fn main() -> ExitCode {
     if !words.is_empty() {
         progress::note(format!("podium: {words}"));
     }
-    ExitCode::from(Exit::of(&error) as u8)
+    ExitCode::from(ExitReason::of(&error) as u8)
 }
 
 fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
@@ -115,7 +115,7 @@ fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Machine(command) => machine::run(dir, command),
         Command::Config(command) => config::run(&command),
         Command::Reset(options) => machine::reset(dir, &options),
-        Command::Form(options) => form::run(&options),
+        Command::Form(options) => bootstrap::run(&options),
         Command::Cluster(Cluster::New(options)) => new::run(dir, &options),
         Command::Image(command) => image::run(dir, command),
         Command::Bundle(options) => publish::bundle(dir, options),

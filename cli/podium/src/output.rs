@@ -99,8 +99,8 @@ mod tests {
 
     #[test]
     fn who_reads_no_more_ends_it() {
-        struct Closed;
-        impl Write for Closed {
+        struct StdoutClosed;
+        impl Write for StdoutClosed {
             fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
                 Err(ErrorKind::BrokenPipe.into())
             }
@@ -108,7 +108,7 @@ mod tests {
                 Ok(())
             }
         }
-        assert!(!lines(&mut Closed, ["line"]).expect("no error"));
+        assert!(!lines(&mut StdoutClosed, ["line"]).expect("no error"));
         let mut out = Vec::new();
         assert!(lines(&mut out, ["one\r\n", "two"]).expect("printed"));
         assert_eq!(out, b"one\ntwo\n");

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
-use podium_client::exit::Exit;
-use podium_image::built::Built;
+use podium_client::exit::ExitReason;
+use podium_image::built_image::BuiltImage;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{bundle, publish};
 use podium_local_cluster::boot::{MANIFEST, OsImage};
@@ -28,7 +28,7 @@ const COMPLETIONS: [(Shell, &str); 3] = [
 
 /// What a release is made of.
 #[derive(Debug, Args)]
-pub(crate) struct Release {
+pub(crate) struct ReleaseArgs {
     /// Directory to create.
     out: PathBuf,
     /// OS image directory, one per hardware type. Defaults to `image` under `--dir`.
@@ -47,7 +47,7 @@ pub(crate) struct Release {
 
 /// What goes into a bundle.
 #[derive(Debug, Args)]
-pub(crate) struct Bundle {
+pub(crate) struct BundleArgs {
     /// Directory to create.
     out: PathBuf,
     /// Manifest file to include, with the images of its pods. Repeatable.
@@ -64,8 +64,8 @@ pub(crate) struct Bundle {
     image: Option<PathBuf>,
 }
 
-pub(crate) fn release(dir: &Path, options: Release) -> anyhow::Result<()> {
-    let Release { out, mut image, project, url, throw_away_key } = options;
+pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
+    let ReleaseArgs { out, mut image, project, url, throw_away_key } = options;
     let key =
         SigningKey::read(&if throw_away_key { new_key()? } else { kept_key()? }).context(KEY)?;
     if image.is_empty() {
@@ -91,8 +91,8 @@ pub(crate) fn release(dir: &Path, options: Release) -> anyhow::Result<()> {
     output::tell(&json!({"folder": folder, "key": public}), format!("{folder}:\n{sums}\n{last}"))
 }
 
-pub(crate) fn bundle(dir: &Path, options: Bundle) -> anyhow::Result<()> {
-    let Bundle { out, apply, also, from, image } = options;
+pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
+    let BundleArgs { out, apply, also, from, image } = options;
     let mut archived = Vec::new();
     for file in from {
         archived.extend(archive::images(&std::path::absolute(file)?)?);
@@ -117,7 +117,7 @@ pub(crate) fn bundle(dir: &Path, options: Bundle) -> anyhow::Result<()> {
 
 fn kept_key() -> anyhow::Result<String> {
     match env::var(KEY).unwrap_or_default() {
-        none if none.is_empty() => Err(Exit::Usage.because(format!(
+        none if none.is_empty() => Err(ExitReason::Usage.because(format!(
             "a release is signed: {KEY} holds a key of `podium image key`, or names its file; to try it without one, --throw-away-key"
         ))),
         pem if pem.contains("-----BEGIN") => Ok(pem),
@@ -147,8 +147,8 @@ fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
     Ok(clap_mangen::generate_to(Arguments::command(), pages)?)
 }
 
-fn built(folder: &Path) -> anyhow::Result<Built> {
+fn built(folder: &Path) -> anyhow::Result<BuiltImage> {
     let image = OsImage::open(folder)?;
     let rest = vec![image.kernel(), image.initramfs(), folder.join(MANIFEST)];
-    Ok(Built { uki: image.uki(), disk: image.disk(), rest })
+    Ok(BuiltImage { uki: image.uki(), disk: image.disk(), rest })
 }

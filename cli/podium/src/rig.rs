@@ -30,7 +30,7 @@ pub(crate) enum Command {
     /// Rig: start a local cluster and wait until it is ready.
     Up(Box<up::Options>),
     /// Stop a local cluster and keep its disks.
-    Down(up::Down),
+    Down(up::DownArgs),
     /// List the local clusters under `--dir`.
     List,
     /// Inject and heal machine and network faults.
@@ -44,7 +44,7 @@ pub(crate) enum Command {
 
 /// Which rig.
 #[derive(Debug, Args, Clone)]
-pub(crate) struct Name {
+pub(crate) struct NameArgs {
     /// Name of the local cluster.
     #[arg(long, global = true, default_value = DEFAULT, value_parser = cluster_name)]
     pub(crate) name: String,

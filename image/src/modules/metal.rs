@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use podium_init::hardware::matches;
 
-use super::list::{Wanted, When, wanted};
+use super::list::{LoadStage, ModuleSpec, wanted};
 use super::{ModuleError, ModuleInfo};
 
 /// Buses beside [`super::BUSES`]. Devices on most of them come by a driver, and so are announced.
@@ -20,43 +20,51 @@ pub(super) const BEFORE: &[(&str, &str)] = &[
 ];
 
 /// Modules by their names, when they are loaded, and why.
-const GROUPS: &[(&str, When, &str)] = &[
-    ("ext4", When::Early, "STATE; the cloud's kernel has it built in"),
+const GROUPS: &[(&str, LoadStage, &str)] = &[
+    ("ext4", LoadStage::Early, "STATE; the cloud's kernel has it built in"),
     (
         "lpc_ich i2c-i801 iTCO_wdt sp5100_tco hpwdt",
-        When::Guard,
+        LoadStage::Guard,
         "watchdogs of Intel, AMD and HPE, and what they are found behind",
     ),
-    ("dm-crypt xts aesni-intel", When::Encryption, "requested by the device mapper"),
-    ("e1000 e1000e igb igbvf igc ixgbe i40e iavf ice", When::Hardware, "links of Intel"),
-    ("tg3 bnx2 bnx2x bnxt_en", When::Hardware, "links of Broadcom"),
-    ("mlx4_en mlx5_core", When::Hardware, "links of Mellanox"),
-    ("qede be2net cxgb4 sfc enic amd-xgbe mana", When::Hardware, "links of other servers"),
-    ("r8169 atlantic alx", When::Hardware, "links of mini PCs"),
-    ("r8152 ax88179_178a cdc_ether cdc_ncm", When::Hardware, "links by USB"),
-    ("nvme vmd ata_piix isci", When::Hardware, "disks on the main board"),
-    ("megaraid_sas mpt3sas mpi3mr hpsa smartpqi aacraid arcmsr", When::Hardware, "RAID and SAS"),
-    ("qla2xxx lpfc", When::Hardware, "Fibre Channel"),
-    ("sdhci-pci sdhci-acpi mmc_block", When::Hardware, "flash that is soldered to mini PCs"),
+    ("dm-crypt xts aesni-intel", LoadStage::Encryption, "requested by the device mapper"),
+    ("e1000 e1000e igb igbvf igc ixgbe i40e iavf ice", LoadStage::Hardware, "links of Intel"),
+    ("tg3 bnx2 bnx2x bnxt_en", LoadStage::Hardware, "links of Broadcom"),
+    ("mlx4_en mlx5_core", LoadStage::Hardware, "links of Mellanox"),
+    ("qede be2net cxgb4 sfc enic amd-xgbe mana", LoadStage::Hardware, "links of other servers"),
+    ("r8169 atlantic alx", LoadStage::Hardware, "links of mini PCs"),
+    ("r8152 ax88179_178a cdc_ether cdc_ncm", LoadStage::Hardware, "links by USB"),
+    ("nvme vmd ata_piix isci", LoadStage::Hardware, "disks on the main board"),
+    (
+        "megaraid_sas mpt3sas mpi3mr hpsa smartpqi aacraid arcmsr",
+        LoadStage::Hardware,
+        "RAID and SAS",
+    ),
+    ("qla2xxx lpfc", LoadStage::Hardware, "Fibre Channel"),
+    ("sdhci-pci sdhci-acpi mmc_block", LoadStage::Hardware, "flash that is soldered to mini PCs"),
     (
         "xhci-pci xhci-pci-renesas ehci-pci ohci-pci uhci-hcd usb-storage uas",
-        When::Hardware,
+        LoadStage::Hardware,
         "USB, also the media that a server's controller shows",
     ),
-    ("usbhid hid-generic", When::Hardware, "keyboards; the screen is as the firmware has left it"),
-    ("coretemp k10temp acpi_power_meter ipmi_si fan", When::Hardware, "sensors"),
-    ("crc32c-intel kvm-intel kvm-amd", When::Hardware, "what the processor can do"),
-    ("bonding 8021q", When::Hardware, "no device: loaded for machine.network.links"),
+    (
+        "usbhid hid-generic",
+        LoadStage::Hardware,
+        "keyboards; the screen is as the firmware has left it",
+    ),
+    ("coretemp k10temp acpi_power_meter ipmi_si fan", LoadStage::Hardware, "sensors"),
+    ("crc32c-intel kvm-intel kvm-amd", LoadStage::Hardware, "what the processor can do"),
+    ("bonding 8021q", LoadStage::Hardware, "no device: loaded for machine.network.links"),
     (
         "br_netfilter drivetemp ipmi_devintf iscsi_tcp loop tcp_bbr tun vfio-pci vfio_iommu_type1 vhost_net",
-        When::Hardware,
+        LoadStage::Hardware,
         "no device: loaded for machine.modules",
     ),
 ];
 
 /// All of [`GROUPS`].
-pub(super) fn all() -> impl Iterator<Item = Wanted<'static>> {
-    let group = |(names, when, reason): &(&'static str, When, &'static str)| {
+pub(super) fn all() -> impl Iterator<Item = ModuleSpec<'static>> {
+    let group = |(names, when, reason): &(&'static str, LoadStage, &'static str)| {
         let (when, reason) = (*when, *reason);
         names.split(' ').map(move |name| wanted(name, when, reason))
     };

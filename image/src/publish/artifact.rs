@@ -7,8 +7,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::history::Commit;
-use super::{OsImage, forms};
+use super::git_history::Commit;
+use super::{OsImage, formats};
 use crate::bytes::sha256_hex;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -47,7 +47,7 @@ pub(super) fn write(
     let index = json!({"schemaVersion": 2, "manifests": manifests});
     fs::write(layout.path().join("index.json"), index.to_string())?;
     fs::write(layout.path().join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#)?;
-    forms::pack(layout.path(), out)
+    formats::pack(layout.path(), out)
 }
 
 fn labels(image: &OsImage<'_>, version: &str, commit: &Commit) -> Value {

@@ -11,9 +11,9 @@ use anyhow::Context as _;
 use serde_json::{Value, json};
 
 use super::OsImage;
-use super::history::Commit;
+use super::git_history::Commit;
+use crate::host_tools;
 use crate::lock::Role;
-use crate::tool;
 
 const COMMAND_LINE: &str = "podium";
 const IN_IMAGE: [&str; 3] = ["podium-init", "podium-node", "podium-shim"];
@@ -30,7 +30,7 @@ const UNNAMED: [(&str, &str); 1] = [("rust-criu", "MIT")];
 
 /// All programs, and what they are made of. A part is known by its package URL.
 #[derive(Clone, Default)]
-pub(super) struct Programs {
+pub(super) struct Components {
     parts: BTreeMap<String, Value>,
     needs: BTreeMap<String, BTreeSet<String>>,
 }
@@ -41,7 +41,7 @@ fn of_toolchain(name: &str) -> PathBuf {
     beside.filter(|path| path.is_file()).unwrap_or_else(|| name.into())
 }
 
-impl Programs {
+impl Components {
     pub(super) fn of(project: &Path) -> anyhow::Result<Self> {
         let mut cargo = Command::new(of_toolchain("cargo"));
         // It asks rustc about the target.
@@ -49,16 +49,16 @@ impl Programs {
         cargo.args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"]);
         cargo.args(["--color", "never", "--prefix", "depth", "--format", "{p}|{l}"]);
         cargo.args(IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| ["--package", *name]));
-        let mut all = Self::read(&tool::ask("cargo", cargo.current_dir(project))?)?;
+        let mut all = Self::read(&host_tools::ask("cargo", cargo.current_dir(project))?)?;
         let programs: Vec<String> =
             IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| all.called(name)).collect();
         let mut rustc = Command::new(of_toolchain("rustc"));
-        let rust = tool::ask("rustc", rustc.arg("--version").current_dir(project))?;
+        let rust = host_tools::ask("rustc", rustc.arg("--version").current_dir(project))?;
         let rust = rust.split(' ').nth(1).context("rustc tells no version")?;
         all.add(&programs, part("generic", "rust-std", rust, "MIT OR Apache-2.0"));
         for (package, licence, by) in LIBRARIES {
             let mut query = Command::new("dpkg-query");
-            let version = tool::ask("dpkg", query.args(["-W", "-f=${Version}", package]))?;
+            let version = host_tools::ask("dpkg", query.args(["-W", "-f=${Version}", package]))?;
             let users = by.map_or_else(|| programs.clone(), |name| all.called(name));
             all.add(&users, part("deb/debian", package, &version, licence));
         }
@@ -173,7 +173,7 @@ mod tests {
         let tree = "0podium-init v0.1.0 (/a v/init)|Apache-2.0\n1shared v1.0.0|MIT\n2deep v2.0.0+c|MIT/Zlib\n\
                     1other v3.0.0|MIT\n\n0podium v0.1.0 (/a/cli)|Apache-2.0\n1shared v1.0.0|MIT (*)\n";
         let commit = Commit { revision: String::new(), time: String::new() };
-        let text = Programs::read(tree).and_then(|it| it.of_command_line(&commit)).expect("read");
+        let text = Components::read(tree).and_then(|it| it.of_command_line(&commit)).expect("read");
         let document: Value = serde_json::from_str(&text).expect("JSON");
         let told = |it: &Value| format!("{} {}", it["purl"], it["licenses"][0]["expression"]);
         let parts: Vec<_> =

@@ -6,7 +6,7 @@ use super::*;
 
 const LIMIT: Duration = Duration::from_secs(40);
 
-fn written(name: &str) -> Written {
+fn written(name: &str) -> ParsedConfig {
     let text = format!(
         "apiVersion: podium.dev/v1
 kind: MachineConfig
@@ -16,11 +16,12 @@ cluster:
   adminKey: MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw==
 machine: {{hostname: {name}}}"
     );
-    Written::read(text).expect("a good config")
+    ParsedConfig::read(text).expect("a good config")
 }
 
 fn boot(state: &Path, offered: Option<(ConfigSource, &str)>, encrypted: bool) -> ActiveConfig {
-    let mut config = ActiveConfig { kept: Kept(state.to_owned()), ..ActiveConfig::default() };
+    let mut config =
+        ActiveConfig { kept: PersistedConfig(state.to_owned()), ..ActiveConfig::default() };
     if let Some((source, name)) = offered {
         config.take(written(name), source);
     }
@@ -86,7 +87,7 @@ fn a_member_is_not_taken_by_a_stranger_a_stick_or_who_holds_its_encrypted_disk()
     for (source, encrypted) in strangers {
         assert_eq!(name(&boot(state.path(), Some((source, "theirs")), encrypted)), "own");
     }
-    Kept(state.path().to_owned()).keep("of: a later version").expect("written");
+    PersistedConfig(state.path().to_owned()).keep("of: a later version").expect("written");
     for (source, encrypted) in strangers {
         let config = boot(state.path(), Some((source, "theirs")), encrypted);
         assert!(name(&config) == "none" && !config.is_missing());
@@ -98,7 +99,7 @@ fn config_accepted_by_an_earlier_release_boots_only_where_it_is_stored() {
     let machine = "old, state: {disk: /dev/vdb}, network: {address: 10.96.0.10/24}";
     let text = written("old").text.replace("old}", &format!("{machine}}}"));
     let state = tempfile::tempdir().expect("a folder");
-    let kept = || Kept(state.path().to_owned());
+    let kept = || PersistedConfig(state.path().to_owned());
     let boot_with_offer = || {
         let mut config = ActiveConfig { kept: kept(), ..ActiveConfig::default() };
         config.offer(ConfigSource::Esp, text.clone());

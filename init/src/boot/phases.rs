@@ -4,8 +4,9 @@ use std::path::Path;
 
 use podium_init::protocol::{self, ClockSource, StateStatus};
 
-use crate::alarm;
+use crate::boot_timeout;
 use crate::console::{chain, say, uptime, warn};
+use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
 use crate::devices::power::PowerButton;
 use crate::devices::tpm::{Tpm, TpmError};
@@ -16,8 +17,7 @@ use crate::hardware_wait;
 use crate::init::Init;
 use crate::modules::ModuleList;
 use crate::mounts;
-use crate::node::Role;
-use crate::page::Page;
+use crate::node_supervisor::Role;
 use crate::release::Release;
 use crate::settings::{self, clock, sysctl};
 
@@ -35,12 +35,12 @@ pub(super) fn mount_kernel_file_systems(_: &mut Init) -> Outcome {
 }
 
 pub(super) fn start_log_server(_: &mut Init) -> Outcome {
-    podium_init::recorder::kmsg::serve_native_log().map_err(|error| error.to_string())?;
+    podium_init::flight_recorder::kmsg::serve_native_log().map_err(|error| error.to_string())?;
     Ok("separate from the host's kernel log".to_owned())
 }
 
 pub(super) fn set_kernel_parameters(init: &mut Init) -> Outcome {
-    let sysctl::Applied { set, missing } = sysctl::apply();
+    let sysctl::ApplyResult { set, missing } = sysctl::apply();
     // Ctrl-Alt-Del becomes a signal to process 1 instead of a reset.
     let _ = rustix::system::reboot(rustix::system::RebootCommand::CadOff);
     init.release = Release::read();
@@ -69,7 +69,7 @@ pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
         failed.extend(modules.load_list(ModuleList::SoftGuard));
     }
     init.devices.watchdog = Watchdog::open(uptime());
-    alarm::cancel();
+    boot_timeout::cancel();
     let armed = match &init.devices.watchdog {
         Some(Watchdog { has_reset: true, .. }) => "armed; it has reset the machine",
         Some(_) if own => "armed",
@@ -99,7 +99,7 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
     let mut failed = modules.load_list(ModuleList::Early);
     failed.extend(modules.load_for_devices());
     init.devices.power_buttons = PowerButton::find();
-    init.page = Page::open();
+    init.page = ConsoleScreen::open();
     let found = format!(
         "{} modules, {} disks, {} power buttons",
         modules.count(),

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Problem;
-use super::outline::Outline;
+use super::source_map::SourceMap;
 
 mod machine;
 mod network;
@@ -212,7 +212,7 @@ impl Document {
     /// # Errors
     /// The first syntax error, unknown or missing key, or value of the wrong type.
     pub fn from_yaml(yaml: &str) -> Result<Self, Problem> {
-        super::yaml::parse(yaml, &Outline::of(yaml))
+        super::yaml::parse(yaml, &SourceMap::of(yaml))
     }
 
     /// The document as YAML that [`super::decode`] reads back.

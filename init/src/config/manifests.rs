@@ -8,7 +8,7 @@ use std::fmt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::outline::Outline;
+use super::source_map::SourceMap;
 use super::yaml;
 
 /// Together with the rest of the config they have to fit a frame of the control socket.
@@ -29,7 +29,7 @@ impl Manifests {
         // YAML 1.2, as the API reads it: `y` and `on` are texts.
         let options = serde_saphyr::options! { strict_booleans: true };
         serde_saphyr::from_multiple_with_options(&self.0, options).map_err(|error| {
-            format!("in the manifests, {}", yaml::problem(&error, &Outline::of(&self.0)))
+            format!("in the manifests, {}", yaml::problem(&error, &SourceMap::of(&self.0)))
         })
     }
 
@@ -39,7 +39,7 @@ impl Manifests {
             return Err(format!("must have at most {BYTES_MAX} bytes, found {}", text.len()));
         }
         let manifests = Self(text);
-        let heads: Vec<Head> = manifests.documents()?;
+        let heads: Vec<ObjectHeader> = manifests.documents()?;
         if heads.len() > DOCUMENTS_MAX {
             return Err(format!(
                 "must be at most {DOCUMENTS_MAX} documents, found {}",
@@ -62,7 +62,7 @@ impl fmt::Debug for Manifests {
 /// What every object has.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Head {
+struct ObjectHeader {
     api_version: Option<String>,
     kind: Option<String>,
     metadata: Option<Metadata>,
@@ -73,7 +73,7 @@ struct Metadata {
     name: Option<String>,
 }
 
-impl Head {
+impl ObjectHeader {
     fn problem(&self) -> Option<&'static str> {
         let name = self.metadata.as_ref().and_then(|metadata| metadata.name.as_deref());
         let is_missing = |text: Option<&str>| text.is_none_or(str::is_empty);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Cidr;
 use super::machine::fits;
-use crate::hardware::Port;
+use crate::hardware::NetworkPort;
 
 /// How the machine is connected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,13 +54,13 @@ pub enum LinkKind {
 /// Which ports are meant: those of which all is true that is said. Each is a glob.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortMatch {
-    /// See [`Port::name`].
+    /// See [`NetworkPort::name`].
     pub name: Option<String>,
     /// In lower case.
     pub mac: Option<String>,
-    /// See [`Port::driver`].
+    /// See [`NetworkPort::driver`].
     pub driver: Option<String>,
-    /// See [`Port::pci`].
+    /// See [`NetworkPort::pci`].
     pub pci: Option<String>,
 }
 
@@ -78,7 +78,7 @@ pub struct Addressing {
 }
 
 impl PortMatch {
-    fn means(&self, port: &Port) -> bool {
+    fn means(&self, port: &NetworkPort) -> bool {
         fits(self.name.as_deref(), &port.name)
             && fits(self.mac.as_deref(), &port.mac)
             && fits(self.driver.as_deref(), &port.driver)
@@ -88,22 +88,22 @@ impl PortMatch {
 
 impl Network {
     /// The ports of each link, in the links' order. A port belongs to the first link that means it.
-    pub fn assign<'a>(&self, ports: &'a [Port]) -> Vec<Vec<&'a Port>> {
-        let mut free: Vec<&Port> = ports.iter().collect();
+    pub fn assign<'a>(&self, ports: &'a [NetworkPort]) -> Vec<Vec<&'a NetworkPort>> {
+        let mut free: Vec<&NetworkPort> = ports.iter().collect();
         let of = |link: &Link| {
             let (wanted, most) = match &link.kind {
                 LinkKind::Port(wanted) => (std::slice::from_ref(wanted), 1),
                 LinkKind::Bond { ports, .. } => (ports.as_slice(), usize::MAX),
                 LinkKind::Vlan { .. } => return Vec::new(),
             };
-            let is_meant = |port: &mut &Port| wanted.iter().any(|it| it.means(port));
+            let is_meant = |port: &mut &NetworkPort| wanted.iter().any(|it| it.means(port));
             free.extract_if(.., is_meant).take(most).collect()
         };
         self.links.iter().map(of).collect()
     }
 
     /// The first link that this machine has no port for, and what it has.
-    pub fn lack(&self, ports: &[Port]) -> Option<String> {
+    pub fn lack(&self, ports: &[NetworkPort]) -> Option<String> {
         let mut links = self.links.iter().zip(self.assign(ports));
         let at = links.position(|(link, its)| {
             its.is_empty() && !matches!(link.kind, LinkKind::Vlan { .. })

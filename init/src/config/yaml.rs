@@ -4,7 +4,7 @@ use serde_saphyr::MessageFormatter as _;
 use serde_saphyr::{Error, UserMessageFormatter};
 
 use super::document::Document;
-use super::outline::{Outline, child};
+use super::source_map::{SourceMap, child};
 use super::{BYTES_MAX, Problem};
 
 /// Example values for mappings that users tend to write as a string or a list, by the end of their path.
@@ -53,7 +53,7 @@ pub fn text_from_bytes(bytes: &[u8]) -> Result<String, Problem> {
 }
 
 /// Deserializes the file's one document; empty documents around it are ignored.
-pub(super) fn parse(yaml: &str, outline: &Outline) -> Result<Document, Problem> {
+pub(super) fn parse(yaml: &str, outline: &SourceMap) -> Result<Document, Problem> {
     if let Ok(document) = serde_saphyr::from_str(yaml) {
         return Ok(document);
     }
@@ -73,7 +73,7 @@ pub(super) fn parse(yaml: &str, outline: &Outline) -> Result<Document, Problem> 
 }
 
 /// Translates a deserializer error into field, line and reason.
-pub(super) fn problem(error: &Error, outline: &Outline) -> Problem {
+pub(super) fn problem(error: &Error, outline: &SourceMap) -> Problem {
     let error = error.without_snippet();
     let at = error.location().map_or([0, 0], |it| [it.line(), it.column()]);
     let at: (u32, u32) = at.map(|it| u32::try_from(it).unwrap_or(u32::MAX)).into();

@@ -73,7 +73,7 @@ pub(crate) enum TpmError {
 
 /// A secret as the TPM has wrapped it: `TPM2B_PRIVATE` and `TPM2B_PUBLIC`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Sealed(Vec<u8>);
+pub(crate) struct SealedSecret(Vec<u8>);
 
 /// The TPM, opened.
 pub(crate) struct Tpm {
@@ -97,7 +97,7 @@ impl Tpm {
     }
 
     /// Wraps a secret for all images of this one's signer, and shows that this one gets it back.
-    pub(crate) fn seal(&mut self, secret: &[u8; 32]) -> Result<Sealed, TpmError> {
+    pub(crate) fn seal(&mut self, secret: &[u8; 32]) -> Result<SealedSecret, TpmError> {
         let authorized =
             sha256(&[&[0; 32], &POLICY_AUTHORIZE.0.to_be_bytes(), &name(&signer(&self.signer)?)]);
         let public = [&SEALED_DATA[..], &sized(&sha256(&[&authorized])), &NULL, &EMPTY].concat();
@@ -106,12 +106,12 @@ impl Tpm {
         let parameters = [&sized(&sensitive)[..], &sized(&public), &UNRECORDED];
         let answer = self.call(CREATE, &[parent], Some(PASSWORD), &parameters)?;
         let (private, rest) = take_sized(answer.get(4..).unwrap_or_default())?;
-        let sealed = Sealed([sized(private), sized(take_sized(rest)?.0)].concat());
+        let sealed = SealedSecret([sized(private), sized(take_sized(rest)?.0)].concat());
         self.unseal_below(parent, &sealed).map(|_| sealed)
     }
 
     /// The secret, if this boot is of a signed image and [`Tpm::close`] was not said.
-    pub(crate) fn unseal(&mut self, sealed: &Sealed) -> Result<Vec<u8>, TpmError> {
+    pub(crate) fn unseal(&mut self, sealed: &SealedSecret) -> Result<Vec<u8>, TpmError> {
         let parent = self.storage_key()?;
         self.unseal_below(parent, sealed)
     }
@@ -127,7 +127,7 @@ impl Tpm {
         self.call(EXTEND, &[sealing::PCR], Some(PASSWORD), &parameters).map(drop)
     }
 
-    fn unseal_below(&mut self, parent: u32, sealed: &Sealed) -> Result<Vec<u8>, TpmError> {
+    fn unseal_below(&mut self, parent: u32, sealed: &SealedSecret) -> Result<Vec<u8>, TpmError> {
         let object = handle(&self.call(LOAD, &[parent], Some(PASSWORD), &[&sealed.0])?)?;
         let session = self.signed_session()?;
         let answer = self.call(UNSEAL, &[object], Some(session), &[])?;
@@ -201,14 +201,14 @@ fn signer(file: &Path) -> Result<Vec<u8>, TpmError> {
 /// Its signature of the policy that this image fulfils.
 fn signature(file: &Path) -> Option<Vec<u8>> {
     #[derive(Deserialize)]
-    struct Banks {
-        sha256: Vec<Signed>,
+    struct PcrBanks {
+        sha256: Vec<SignedPolicy>,
     }
     #[derive(Deserialize)]
-    struct Signed {
+    struct SignedPolicy {
         sig: String,
     }
-    let banks: Banks = serde_saphyr::from_str(&fs::read_to_string(file).ok()?).ok()?;
+    let banks: PcrBanks = serde_saphyr::from_str(&fs::read_to_string(file).ok()?).ok()?;
     STANDARD.decode(&banks.sha256.first()?.sig).ok()
 }
 

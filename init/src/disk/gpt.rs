@@ -78,7 +78,7 @@ pub(crate) enum TableCopy {
 
 /// The ends of a disk, as far as a table may reach.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ends<'a> {
+pub(crate) struct DiskEnds<'a> {
     /// From the first sector on; at least 34 sectors.
     pub(crate) head: &'a [u8],
     /// Up to the last sector; at least 33 sectors.
@@ -88,7 +88,7 @@ pub(crate) struct Ends<'a> {
 impl Table {
     /// Reads the table of a disk: the primary copy, or else the backup at the very end. The kernel looks at the
     /// primary only, so it matters which one was whole.
-    pub(crate) fn read(ends: Ends<'_>) -> Option<(Self, TableCopy)> {
+    pub(crate) fn read(ends: DiskEnds<'_>) -> Option<(Self, TableCopy)> {
         let head = |lba: u64, length: usize| slice(ends.head, offset(lba), length);
         let primary = parse(head(1, offset(1))?, head, 1);
         if let Some(table) = primary {
@@ -328,7 +328,7 @@ mod tests {
     fn a_written_table_reads_back() {
         let (head, tail) = written(&table(), usize::MAX);
         assert_eq!(
-            Table::read(Ends { head: &head, tail: &tail }),
+            Table::read(DiskEnds { head: &head, tail: &tail }),
             Some((table(), TableCopy::Primary))
         );
     }
@@ -339,7 +339,7 @@ mod tests {
         put(&mut head, 512 + 20, &[1]);
         put(&mut head, 1024, &[1]);
         assert_eq!(
-            Table::read(Ends { head: &head, tail: &tail }),
+            Table::read(DiskEnds { head: &head, tail: &tail }),
             Some((table(), TableCopy::Backup))
         );
     }
@@ -349,7 +349,7 @@ mod tests {
         let whole = table().regions(SECTORS).len();
         for steps in 1..=whole {
             let (head, tail) = written(&table(), steps);
-            let found = Table::read(Ends { head: &head, tail: &tail }).map(|(table, _)| table);
+            let found = Table::read(DiskEnds { head: &head, tail: &tail }).map(|(table, _)| table);
             assert_eq!(found, Some(table()), "after {steps} steps");
         }
     }
@@ -357,7 +357,7 @@ mod tests {
     #[test]
     fn a_blank_disk_has_no_table() {
         let zero = vec![0u8; 1 << 20];
-        assert_eq!(Table::read(Ends { head: &zero, tail: &zero }), None);
+        assert_eq!(Table::read(DiskEnds { head: &zero, tail: &zero }), None);
     }
 
     #[test]
@@ -398,7 +398,8 @@ mod tests {
 
     #[test]
     fn partition_ending_at_the_largest_sector_leaves_no_free_space() {
-        let mut table = crate::disk::table::new(1 << 21, &[(STATE_TYPE, STATE_NAME, None)]);
+        let mut table =
+            crate::disk::partition_table::new(1 << 21, &[(STATE_TYPE, STATE_NAME, None)]);
         table.partitions[0].last = u64::MAX;
         let (first, last) = table.free_end(1 << 21);
         assert!(first > last);

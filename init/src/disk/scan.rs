@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use podium_init::hardware::{self, Drive};
 
-use super::decide::{Contents, Disk};
-use super::gpt::{ESP_TYPE, Ends, SECTOR, Table};
+use super::gpt::{DiskEnds, ESP_TYPE, SECTOR, Table};
 use super::media;
+use super::selection::{Contents, Disk};
 use crate::hardware_wait;
 
 /// How much of each end is looked at: partition tables, boot sectors, and the superblocks of LVM, MD, LUKS, ZFS and
@@ -57,7 +57,7 @@ fn contents(path: &str, sectors: u64) -> io::Result<Option<Contents>> {
 
 /// What the ends of a disk say.
 fn classify(head: &[u8], tail: &[u8]) -> Contents {
-    if let Some((table, copy)) = Table::read(Ends { head, tail }) {
+    if let Some((table, copy)) = Table::read(DiskEnds { head, tail }) {
         return Contents::Partitioned(table, copy);
     }
     let zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);

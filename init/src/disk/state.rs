@@ -5,14 +5,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use podium_init::config::Machine;
-use podium_init::protocol::{StateStatus, Wipe};
+use podium_init::protocol::{StateStatus, WipeScope};
 use podium_init::{hardware, native};
 
-use super::decide::{Contents, Decision, Disk, DiskPreference, decide, has_state};
+use super::encryption::{self, EncryptionHeader, Secret, VaultError};
 use super::ext4::{self, PartitionContents, TemplateError};
 use super::gpt::{STATE_NAME, STATE_TYPE};
-use super::vault::{self, Head, Secret, VaultError};
-use super::{scan, table};
+use super::selection::{Contents, Decision, Disk, DiskPreference, decide, has_state};
+use super::{partition_table, scan};
 use crate::console::{chain, warn};
 use crate::modules::ModuleLoader;
 
@@ -167,7 +167,7 @@ impl StatePartition {
             return Err("STATE is not locked".to_owned());
         };
         let secret = Secret(secret);
-        if !Head::read(device).ok().flatten().is_some_and(|head| head.fits(&secret)) {
+        if !EncryptionHeader::read(device).ok().flatten().is_some_and(|head| head.fits(&secret)) {
             return Err("this is not the recovery key that STATE was made for".to_owned());
         }
         self.secret = Some(secret);
@@ -175,15 +175,15 @@ impl StatePartition {
     }
 
     /// What is to be made blank for a reset, in order.
-    pub(crate) fn devices(&self, wipe: Wipe) -> Vec<PathBuf> {
+    pub(crate) fn devices(&self, wipe: WipeScope) -> Vec<PathBuf> {
         if native::is_native() {
             return vec![PROVIDED_DEVICE.into()];
         }
         let Some((disk, partition)) = self.place.clone() else { return Vec::new() };
         match wipe {
-            Wipe::State => vec![partition],
+            WipeScope::State => vec![partition],
             // The first partition too, where the next one will begin.
-            Wipe::All => vec![partition, scan::partition_device(&disk, 1), disk.into()],
+            WipeScope::All => vec![partition, scan::partition_device(&disk, 1), disk.into()],
         }
     }
 
@@ -198,7 +198,7 @@ impl StatePartition {
         let device = scan::partition_device(&disk, number);
         self.place = Some((disk, device.clone()));
         let unreadable = |source| StateError::Probe { device: device.clone(), source };
-        if let Some(head) = Head::read(&device).map_err(unreadable)? {
+        if let Some(head) = EncryptionHeader::read(&device).map_err(unreadable)? {
             return self.open_vault(&device, head, modules);
         }
         match (ext4::probe(&device).map_err(unreadable)?, machine) {
@@ -210,8 +210,8 @@ impl StatePartition {
                 mount(&device, &device, true)
             }
             (PartitionContents::Empty, Some(Machine { encryption: Some(encryption), .. })) => {
-                let (head, secret) = Head::new(encryption, modules)?;
-                let inside = vault::open(&device, &secret, modules)?;
+                let (head, secret) = EncryptionHeader::new(encryption, modules)?;
+                let inside = encryption::open(&device, &secret, modules)?;
                 make_file_system(&inside)?;
                 // Last: until now the partition is empty, and is made anew after a power cut.
                 head.write(&device)?;
@@ -223,7 +223,7 @@ impl StatePartition {
     fn open_vault(
         &mut self,
         device: &Path,
-        mut head: Head,
+        mut head: EncryptionHeader,
         modules: &mut ModuleLoader,
     ) -> Result<StateStatus, StateError> {
         let secret = match self.secret.take() {
@@ -241,7 +241,7 @@ impl StatePartition {
                 }
             },
         };
-        mount(device, &vault::open(device, &secret, modules)?, false)
+        mount(device, &encryption::open(device, &secret, modules)?, false)
     }
 }
 
@@ -292,8 +292,8 @@ fn create_directories() {
 
 fn make_table(disks: &[Disk], path: &str) -> Result<(), StateError> {
     let sectors = disks.iter().find(|disk| disk.path == path).map_or(0, |disk| disk.sectors);
-    let new = table::new(sectors, &[(STATE_TYPE, STATE_NAME, None)]);
-    table::write(path, &new, sectors)
+    let new = partition_table::new(sectors, &[(STATE_TYPE, STATE_NAME, None)]);
+    partition_table::write(path, &new, sectors)
         .map_err(|source| StateError::Table { disk: path.to_owned(), source })
 }
 
@@ -312,6 +312,6 @@ fn rewrite_table(
             partition.last = last.unwrap_or(partition.last);
         }
     }
-    table::write(path, &new, disk.sectors)
+    partition_table::write(path, &new, disk.sectors)
         .map_err(|source| StateError::Table { disk: path.to_owned(), source })
 }

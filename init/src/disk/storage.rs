@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use podium_init::config::Storage;
 
-use super::decide::{Contents, Disk, STATE_SECTORS_MIN};
 use super::ext4::{self, PartitionContents};
 use super::gpt::{SECTOR, STORAGE_TYPE};
-use super::{scan, table};
+use super::selection::{Contents, Disk, STATE_SECTORS_MIN};
+use super::{partition_table, scan};
 use crate::console::chain;
 use crate::hardware_wait;
 
@@ -66,11 +66,11 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
         })
         .find(|(drive, _)| storage.disk.means(drive))
         .ok_or("no disk has this name, and no blank one of more than 1 GiB is meant")?;
-    let new = table::new(disk.sectors, &[(STORAGE_TYPE, &storage.name, None)]);
+    let new = partition_table::new(disk.sectors, &[(STORAGE_TYPE, &storage.name, None)]);
     let start =
         new.partitions.first().map_or(0, |partition| partition.first.saturating_mul(SECTOR));
-    table::zero(Path::new(&disk.path), start, scan::END_BYTES)
-        .and_then(|()| table::write(&disk.path, &new, disk.sectors))
+    partition_table::zero(Path::new(&disk.path), start, scan::END_BYTES)
+        .and_then(|()| partition_table::write(&disk.path, &new, disk.sectors))
         .map_err(|error| format!("writing to {}: {error}", disk.path))?;
     Ok(scan::partition_device(&disk.path, 1))
 }

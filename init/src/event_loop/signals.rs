@@ -8,11 +8,11 @@ use nix::unistd::Pid;
 use podium_init::protocol::ShutdownKind;
 
 use super::GRACE;
+use crate::boot_assessment;
 use crate::configure;
 use crate::console::warn;
 use crate::init::Init;
 use crate::shutdown;
-use crate::trial;
 
 const SUCCESS: &str = "exit code 0";
 
@@ -68,7 +68,7 @@ fn exited(init: &mut Init, pid: Pid, how: String) {
             warn(&format!("the node ended ({how}); it will be started again"));
         }
         init.node.exited(pid, how);
-        init.step_trial(trial::Event::NodeGone);
+        init.step_trial(boot_assessment::Event::NodeGone);
         init.step_shutdown(shutdown::Event::NodeGone);
     } else if init.network.pid() == Some(pid) {
         init.network.exited(pid);

@@ -10,12 +10,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use podium_init::os_image::{HEAD_BYTES, Manifest, OsVersion};
-use podium_init::slots::{Partition, Rename, Tries};
+use podium_init::slots::{BootCounter, Partition, Rename};
 
 use crate::console::chain;
 use crate::disk::ext4::{self, BLOCK_BYTES};
 use crate::disk::gpt::{ESP_TYPE, SECTOR, STATE_NAME, STATE_TYPE};
-use crate::disk::{scan, table};
+use crate::disk::{partition_table, scan};
 use crate::esp;
 use crate::release::Release;
 
@@ -52,12 +52,12 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     let (size, blocks) = ext4::unpack(&template).ok_or(io::ErrorKind::InvalidData)?;
     let sectors = scan::bytes_of(disk) / SECTOR;
     let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES / SECTOR));
-    let new = table::new(sectors, &[esp, (STATE_TYPE, STATE_NAME, None)]);
+    let new = partition_table::new(sectors, &[esp, (STATE_TYPE, STATE_NAME, None)]);
     let start = new.partitions.first().map_or(0, |esp| esp.first.saturating_mul(SECTOR));
 
-    table::blank(disk)?;
+    partition_table::blank(disk)?;
     for partition in &new.partitions {
-        table::zero(disk, partition.first.saturating_mul(SECTOR), CLEARED_BYTES)?;
+        partition_table::zero(disk, partition.first.saturating_mul(SECTOR), CLEARED_BYTES)?;
     }
     let file = File::options().write(true).open(disk)?;
     for (number, block) in blocks {
@@ -69,10 +69,10 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     let staged = Partition::open_inside(disk, start).and_then(|mut slots| {
         let image = slots.stage(version, &image)?;
         // On trial, so that the first boot shows whether the firmware counts.
-        slots.rename(&[Rename { image, tries: Some(Tries::NEW) }])
+        slots.rename(&[Rename { image, tries: Some(BootCounter::NEW) }])
     });
     staged.map_err(|error| io::Error::other(chain(&error)))?;
-    table::write(path, &new, sectors)
+    partition_table::write(path, &new, sectors)
 }
 
 /// The boot manager and the TPM's policy are this image's, so no other one is installed.

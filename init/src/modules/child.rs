@@ -13,7 +13,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::{Command, ExitCode, Stdio};
 
-use podium_init::protocol::frame::{self, Inbox};
+use podium_init::protocol::frame::{self, FrameBuffer};
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +36,7 @@ enum Report {
 pub(crate) struct ModulesChild {
     requests: File,
     reports: File,
-    inbox: Inbox,
+    inbox: FrameBuffer,
     failed: Vec<String>,
 }
 
@@ -52,7 +52,7 @@ impl ModulesChild {
         Ok(Self {
             requests: File::from(OwnedFd::from(stdin)),
             reports: File::from(OwnedFd::from(stdout)),
-            inbox: Inbox::default(),
+            inbox: FrameBuffer::default(),
             failed: Vec::new(),
         })
     }
@@ -102,7 +102,7 @@ fn serve(
     mut requests: impl io::Read,
     mut reports: impl io::Write,
 ) -> io::Result<()> {
-    let mut inbox = Inbox::default();
+    let mut inbox = FrameBuffer::default();
     let mut buffer = [0u8; 256];
     loop {
         while let Some(list) = inbox.next::<ModuleList>().map_err(io::Error::other)? {
@@ -133,7 +133,7 @@ mod tests {
             lists.iter().flat_map(|list| frame::encode(list).expect("encodes")).collect();
         let mut said = Vec::new();
         serve(loader, requests.as_slice(), &mut said).expect("served");
-        let mut inbox = Inbox::default();
+        let mut inbox = FrameBuffer::default();
         inbox.push(&said);
         std::iter::from_fn(|| inbox.next().expect("decodes")).collect()
     }
@@ -163,7 +163,7 @@ mod tests {
         let child = ModulesChild {
             requests: File::from(OwnedFd::from(requests)),
             reports: File::from(OwnedFd::from(reports.try_clone().expect("cloned"))),
-            inbox: Inbox::default(),
+            inbox: FrameBuffer::default(),
             failed: Vec::new(),
         };
         let folder = tempfile::tempdir().expect("a folder");

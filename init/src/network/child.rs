@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use podium_init::protocol::frame::{self, Inbox};
+use podium_init::protocol::frame::{self, FrameBuffer};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::thread::CapabilitySet;
 
@@ -68,7 +68,7 @@ fn configure() -> io::Result<()> {
 }
 
 fn read_config() -> io::Result<NetworkConfig> {
-    let mut inbox = Inbox::default();
+    let mut inbox = FrameBuffer::default();
     let mut buffer = [0u8; 4096];
     loop {
         if let Some(config) = inbox.next().map_err(io::Error::other)? {

@@ -1,4 +1,4 @@
-//! The machine's links ([`super::stack`] says which): switched on, and given addresses and routes by DHCP or as the config says.
+//! The machine's links ([`super::bonds_vlans`] says which): switched on, and given addresses and routes by DHCP or as the config says.
 //!
 //! A link that asks DHCP also listens to routers of IPv6. The kernel makes addresses and routes of what they say; here they are only told.
 
@@ -17,7 +17,7 @@ use podium_link::packet::PacketSocket;
 use podium_link::routes::{StaticRoute, kernel_routes};
 
 use super::child::report;
-use super::{NetworkConfig, Report, stack};
+use super::{NetworkConfig, Report, bonds_vlans};
 use crate::console::chain;
 
 /// Routes of the first link win over those of the second.
@@ -125,7 +125,7 @@ impl Links {
             netlink.set_up(lo.index, true)?;
         }
         if config.is_another
-            && let Err(error) = stack::clear(&mut netlink)
+            && let Err(error) = bonds_vlans::clear(&mut netlink)
         {
             report_error(&error);
         }
@@ -197,7 +197,7 @@ impl Links {
     }
 
     fn refresh(&mut self, now: Duration) -> Result<(), NetlinkError> {
-        let wanted = stack::build(&mut self.netlink, &self.config.network)?;
+        let wanted = bonds_vlans::build(&mut self.netlink, &self.config.network)?;
         let present = self.netlink.links()?;
         self.links.retain(|index, _| wanted.iter().any(|(wanted, _)| wanted == index));
         for (metric, (index, addressing)) in (FIRST_METRIC..).zip(wanted) {

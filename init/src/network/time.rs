@@ -9,8 +9,8 @@ use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use podium_link::sntp::selection::{self, Answer, SERVERS, Verdict};
-use podium_link::sntp::{PACKET_BYTES, PORT, Question, SntpError};
+use podium_link::sntp::selection::{self, SERVERS, ServerSample, Verdict};
+use podium_link::sntp::{PACKET_BYTES, PORT, SntpError, SntpRequest};
 
 use super::Report;
 use super::child::report;
@@ -90,11 +90,11 @@ fn booted_at() -> Duration {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
     /// The clock is as good as right.
-    Right(Answer),
+    Right(ServerSample),
     /// The clock has to be moved.
-    Off(Answer),
+    Off(ServerSample),
     /// Most servers do not agree.
-    Disputed(Vec<Answer>),
+    Disputed(Vec<ServerSample>),
     /// Nobody answered.
     Silence,
 }
@@ -122,17 +122,17 @@ impl Outcome {
     }
 }
 
-fn time(answer: &Answer, asked_at: Duration) -> Report {
-    let Answer { server, offset_milliseconds, .. } = *answer;
+fn time(answer: &ServerSample, asked_at: Duration) -> Report {
+    let ServerSample { server, offset_milliseconds, .. } = *answer;
     Report::Time { server, offset_milliseconds, asked_at }
 }
 
 /// Asks one server, and if the clock seems off as many as there are, up to [`SERVERS`].
 fn ask(
     servers: Vec<SocketAddr>,
-    mut query: impl FnMut(SocketAddr) -> io::Result<Answer>,
+    mut query: impl FnMut(SocketAddr) -> io::Result<ServerSample>,
 ) -> Outcome {
-    let mut answers: Vec<Answer> = Vec::new();
+    let mut answers: Vec<ServerSample> = Vec::new();
     for server in servers {
         let Ok(answer) = query(server) else { continue };
         if answers.is_empty() && answer.is_tolerable() {
@@ -175,13 +175,13 @@ fn in_turn(mut servers: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
 }
 
 /// What one server says. Only what comes from its address and port is looked at.
-fn query(server: SocketAddr) -> io::Result<Answer> {
+fn query(server: SocketAddr) -> io::Result<ServerSample> {
     let any: SocketAddr = if server.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;
     socket.connect(server)?;
     let mut nonce = [0u8; 8];
     rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty())?;
-    let question = Question::new(u64::from_le_bytes(nonce));
+    let question = SntpRequest::new(u64::from_le_bytes(nonce));
     let sent = Instant::now();
     socket.send(&question.packet())?;
     let reading = loop {
@@ -200,7 +200,7 @@ fn query(server: SocketAddr) -> io::Result<Answer> {
     };
     let ours = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let milliseconds = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-    Ok(Answer {
+    Ok(ServerSample {
         server: server.ip(),
         offset_milliseconds: milliseconds(reading.time).saturating_sub(milliseconds(ours)),
         error_milliseconds: milliseconds(reading.error).unsigned_abs(),
@@ -233,8 +233,8 @@ mod tests {
         (outcome, asked)
     }
 
-    fn answer(last: u8, offset_milliseconds: i64) -> Answer {
-        Answer { server: server(last).ip(), offset_milliseconds, error_milliseconds: 10 }
+    fn answer(last: u8, offset_milliseconds: i64) -> ServerSample {
+        ServerSample { server: server(last).ip(), offset_milliseconds, error_milliseconds: 10 }
     }
 
     #[test]

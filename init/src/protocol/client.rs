@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
-use super::frame::{self, FrameError, Inbox};
-use super::{Event, NodeReport, Plan, Reply, Request, ShutdownKind, Status};
+use super::frame::{self, FrameBuffer, FrameError};
+use super::{ConfigPlan, Event, NodeReport, Reply, Request, ShutdownKind, Status};
 use crate::config::MachineConfig;
 use crate::os_image::OsVersion;
 
@@ -48,7 +48,7 @@ pub enum ClientError {
 #[derive(Debug)]
 pub struct Client {
     stream: UnixStream,
-    inbox: Inbox,
+    inbox: FrameBuffer,
 }
 
 impl Client {
@@ -61,7 +61,7 @@ impl Client {
         let stream = UnixStream::connect(path)
             .map_err(|source| ClientError::Connect { path: path.display().to_string(), source })?;
         stream.set_read_timeout(Some(ANSWER_DEADLINE)).map_err(ClientError::Io)?;
-        Ok(Self { stream, inbox: Inbox::default() })
+        Ok(Self { stream, inbox: FrameBuffer::default() })
     }
 
     /// Sends one request and waits for its answer.
@@ -118,7 +118,7 @@ impl Client {
         text: String,
         limit: Duration,
         dry_run: bool,
-    ) -> Result<Plan, ClientError> {
+    ) -> Result<ConfigPlan, ClientError> {
         match self.call(&Request::Configure { text, limit, dry_run })? {
             Reply::Plan(plan) => Ok(plan),
             _ => Err(ClientError::Unexpected),
@@ -171,7 +171,7 @@ impl Client {
 #[derive(Debug)]
 pub struct Events {
     stream: UnixStream,
-    inbox: Inbox,
+    inbox: FrameBuffer,
 }
 
 impl Events {
@@ -186,7 +186,7 @@ impl Events {
 
 fn receive<T: DeserializeOwned>(
     stream: &mut UnixStream,
-    inbox: &mut Inbox,
+    inbox: &mut FrameBuffer,
 ) -> Result<T, ClientError> {
     let mut buffer = [0u8; 4096];
     loop {

@@ -45,11 +45,11 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, FrameError> {
 
 /// Bytes that arrived and are not yet a whole frame.
 #[derive(Debug, Default)]
-pub struct Inbox {
+pub struct FrameBuffer {
     bytes: Vec<u8>,
 }
 
-impl Inbox {
+impl FrameBuffer {
     /// Adds what was read.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
@@ -99,7 +99,7 @@ mod tests {
             ];
             let bytes: Vec<u8> = sent.iter().flat_map(|request| encode(request).expect("encodes")).collect();
             let mut rest = bytes.as_slice();
-            let mut inbox = Inbox::default();
+            let mut inbox = FrameBuffer::default();
             let mut received = Vec::new();
             for cut in cuts.into_iter().chain(std::iter::once(usize::MAX)) {
                 let (now, later) = rest.split_at(cut.min(rest.len()));
@@ -114,7 +114,7 @@ mod tests {
 
         #[test]
         fn noise_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let mut inbox = Inbox::default();
+            let mut inbox = FrameBuffer::default();
             inbox.push(&bytes);
             let _ = inbox.next::<Request>();
         }
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn an_absurd_length_is_refused_before_it_is_waited_for() {
-        let mut inbox = Inbox::default();
+        let mut inbox = FrameBuffer::default();
         inbox.push(&u32::MAX.to_le_bytes());
         assert!(matches!(inbox.next::<Request>(), Err(FrameError::TooLong(_))));
     }

@@ -45,7 +45,7 @@ const SYSCTLS: &[Sysctl] = &[
 
 /// What became of the parameters.
 #[derive(Debug)]
-pub(crate) struct Applied {
+pub(crate) struct ApplyResult {
     /// How many were set.
     pub(crate) set: usize,
     /// Those that this kernel lacks; it goes on without.
@@ -53,7 +53,7 @@ pub(crate) struct Applied {
 }
 
 /// Sets all parameters.
-pub(crate) fn apply() -> Applied {
+pub(crate) fn apply() -> ApplyResult {
     // On a shared kernel, only the parameters of the network namespace belong to the machine.
     let is_native = podium_init::native::is_native();
     let own = SYSCTLS.iter().filter(|Sysctl(name, _)| !is_native || name.starts_with("net/"));
@@ -62,7 +62,7 @@ pub(crate) fn apply() -> Applied {
         .filter(|Sysctl(name, value)| fs::write(Path::new(FOLDER).join(name), value).is_err())
         .map(|Sysctl(name, _)| *name)
         .collect();
-    Applied { set: own.count().saturating_sub(missing.len()), missing }
+    ApplyResult { set: own.count().saturating_sub(missing.len()), missing }
 }
 
 /// Whether this kernel has a parameter, by its file.
@@ -72,9 +72,9 @@ pub(crate) fn exists(name: &str) -> bool {
 
 /// The parameters that a config has set, with what they were before.
 #[derive(Debug, Default)]
-pub(crate) struct Tuning(BTreeMap<String, String>);
+pub(crate) struct SysctlOverrides(BTreeMap<String, String>);
 
-impl Tuning {
+impl SysctlOverrides {
     /// Sets these, and puts back those that are not among them any more. Says which the kernel has refused.
     pub(crate) fn set(&mut self, wanted: &BTreeMap<String, String>) -> Vec<String> {
         let file = |name: &str| Path::new(FOLDER).join(name);

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use podium_init::mirrors::ARRAY;
+use podium_init::replicated_volumes::ARRAY;
 use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 
 use crate::console::warn;
@@ -36,7 +36,7 @@ pub(super) fn close() {
             }
         });
     }
-    within_limit(super::mirrors::take_down);
+    within_limit(super::replicated_volumes::take_down);
     for Mount { target, .. } in local {
         if unmount(&target, UnmountFlags::empty()).is_ok() {
             continue;

@@ -9,8 +9,8 @@ use std::path::Path;
 use rustix::fs::Advice;
 
 use super::directory::Name;
-use super::plan::{self, NoRoom, Step};
-use super::volume::{Damaged, ReadAt, SECTOR_BYTES, Volume};
+use super::fat32::{FatError, ReadAt, SECTOR_BYTES, Volume};
+use super::plan::{self, NoSpace, Step};
 use super::{LOADER, Rename, Slot, chosen};
 use crate::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 
@@ -25,10 +25,10 @@ pub enum SlotsError {
     Open(#[source] io::Error),
     /// What is on it makes no sense.
     #[error("reading the partition")]
-    Damaged(#[from] Damaged),
+    Damaged(#[from] FatError),
     /// It is full.
     #[error("the partition has too little room")]
-    NoRoom(#[from] NoRoom),
+    NoRoom(#[from] NoSpace),
     /// There is no such image.
     #[error("the partition has no image of {0}")]
     NoSlot(OsImageId),
@@ -54,7 +54,7 @@ pub enum SlotsError {
 /// There must be one writer at a time: the node while it stages, which it does only if the version that runs is blessed; PID 1 otherwise.
 #[derive(Debug)]
 pub struct Partition {
-    disk: Window,
+    disk: PartitionView,
     volume: Volume,
     slots: Vec<Slot>,
 }
@@ -74,7 +74,7 @@ impl Partition {
     /// As [`Partition::open`].
     pub fn open_inside(path: &Path, start: u64) -> Result<Self, SlotsError> {
         let file = File::options().read(true).write(true).open(path).map_err(SlotsError::Open)?;
-        let disk = Window { file, start };
+        let disk = PartitionView { file, start };
         let volume = Volume::read(&disk)?;
         let slots = volume.slots().into_iter().map(|(slot, _)| slot).collect();
         Ok(Self { disk, volume, slots })
@@ -157,7 +157,7 @@ impl Partition {
         let places =
             clusters.map(|cluster| self.volume.sector_of(cluster).saturating_mul(SECTOR_BYTES));
         Ok(Reader {
-            disk: Window { file, start: self.disk.start },
+            disk: PartitionView { file, start: self.disk.start },
             left: places.map(|at| at..at.saturating_add(cluster_bytes)).collect(),
             bytes: name.bytes.into(),
         })
@@ -183,7 +183,7 @@ impl Partition {
                     for (at, piece) in pieces(sector.saturating_mul(SECTOR_BYTES), from) {
                         let there = at..at.saturating_add(piece.end.saturating_sub(piece.start));
                         let wanted = read(image, piece).map_err(SlotsError::Image)?;
-                        if read(&self.disk, there).map_err(Damaged::Read)? != wanted {
+                        if read(&self.disk, there).map_err(FatError::Read)? != wanted {
                             return Err(SlotsError::Differs(sector));
                         }
                     }
@@ -218,12 +218,12 @@ fn read(from: &dyn ReadAt, range: Range<u64>) -> io::Result<Vec<u8>> {
 
 /// A partition as a disk of its own.
 #[derive(Debug)]
-struct Window {
+struct PartitionView {
     file: File,
     start: u64,
 }
 
-impl Window {
+impl PartitionView {
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, self.start.saturating_add(at))
     }
@@ -235,7 +235,7 @@ impl Window {
     }
 }
 
-impl ReadAt for Window {
+impl ReadAt for PartitionView {
     fn read_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(buffer, self.start.saturating_add(at))
     }
@@ -243,7 +243,7 @@ impl ReadAt for Window {
 
 /// A file's bytes, cluster by cluster.
 struct Reader {
-    disk: Window,
+    disk: PartitionView,
     /// Where the rest is, the next piece last.
     left: Vec<Range<u64>>,
     /// How much of it belongs to the file.

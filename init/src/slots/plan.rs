@@ -8,8 +8,8 @@
 use std::ops::Range;
 
 use super::directory::{self, END, Entry, FREE, Name};
-use super::volume::{Folder, LINKS_PER_SECTOR, Volume, link};
-use super::{FOLDER, Rename, Stem, Tries, read_name};
+use super::fat32::{Directory, LINKS_PER_SECTOR, Volume, link};
+use super::{BootCounter, FOLDER, Rename, Stem, read_name};
 use crate::os_image::{OsImageId, OsVersion};
 
 /// Entries of a folder in a sector.
@@ -37,7 +37,7 @@ pub(super) enum Step {
 
 /// It does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoRoom {
+pub enum NoSpace {
     /// The file.
     #[error("there is room for {free} bytes; it has {bytes}")]
     File {
@@ -57,25 +57,29 @@ pub(super) fn stage(
     version: OsVersion,
     kept: Option<OsImageId>,
     bytes: u64,
-) -> Result<Vec<Step>, NoRoom> {
-    let folder = volume.folder(FOLDER).ok_or(NoRoom::Name)?;
-    let Stored { first, bytes, links, mut steps } = store(volume, bytes)?;
+) -> Result<Vec<Step>, NoSpace> {
+    let folder = volume.folder(FOLDER).ok_or(NoSpace::Name)?;
+    let UnlinkedFile { first, bytes, links, mut steps } = store(volume, bytes)?;
     let kept = volume.slots().into_iter().find(|(slot, _)| Some(slot.image) == kept);
     let is_slot = |name: &Name| read_name(&name.text).is_some();
     let is_kept = |name: &Name| kept.as_ref().is_some_and(|(_, file)| file.first == name.first);
     let is_old = |name: &Name| is_slot(name) && !is_kept(name);
     let mut old = directory::names(&folder.entries);
     old.retain(is_old);
-    let mut draft = Draft::new(volume, folder);
+    let mut draft = DirectoryEditor::new(volume, folder);
     if let Some((slot, file)) = kept.as_ref().filter(|(slot, _)| slot.rebuild) {
         // The kept image takes the plain name, which the old one must give up first.
         draft.exchange(is_old, None, None)?;
         let text = Stem { rebuild: false, ..slot.stem() }.file_name(slot.tries);
-        draft.exchange(is_slot, Some(New { text, first: file.first, bytes: file.bytes }), None)?;
+        draft.exchange(
+            is_slot,
+            Some(NewEntry { text, first: file.first, bytes: file.bytes }),
+            None,
+        )?;
     }
     let rebuild = kept.as_ref().is_some_and(|(slot, _)| slot.image.version == version);
-    let text = Stem { version, rebuild }.file_name(Some(Tries::REST));
-    draft.exchange(is_old, Some(New { text, first, bytes }), Some(SLOT_SECTOR))?;
+    let text = Stem { version, rebuild }.file_name(Some(BootCounter::REST));
+    draft.exchange(is_old, Some(NewEntry { text, first, bytes }), Some(SLOT_SECTOR))?;
     draft.tidy();
     steps.extend(draft.steps);
     steps.extend(release(volume, &links, &old));
@@ -85,12 +89,12 @@ pub(super) fn stage(
 /// Writes a file anew beside what it holds, and has its name lead there.
 pub(super) fn replace(
     volume: &Volume,
-    folder: &Folder,
+    folder: &Directory,
     name: &Name,
     bytes: u64,
-) -> Result<Vec<Step>, NoRoom> {
-    let Stored { first, bytes, links, mut steps } = store(volume, bytes)?;
-    let mut draft = Draft::new(volume, folder);
+) -> Result<Vec<Step>, NoSpace> {
+    let UnlinkedFile { first, bytes, links, mut steps } = store(volume, bytes)?;
+    let mut draft = DirectoryEditor::new(volume, folder);
     let mut entries = draft.entries.clone();
     let head = entries.iter_mut().skip(name.head()).take(1);
     head.for_each(|entry| directory::lead_to(entry, first, bytes));
@@ -101,9 +105,9 @@ pub(super) fn replace(
 }
 
 /// Gives slots other names, one after the other, and each only one. What cuts have left in the folder goes as well.
-pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, NoRoom> {
+pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, NoSpace> {
     let Some(folder) = volume.folder(FOLDER) else { return Ok(Vec::new()) };
-    let mut draft = Draft::new(volume, folder);
+    let mut draft = DirectoryEditor::new(volume, folder);
     let slots = volume.slots();
     let is_renamed = |image: OsImageId| renames.iter().any(|rename| rename.image == image);
     let others = slots.iter().filter(|(slot, _)| !is_renamed(slot.image));
@@ -115,7 +119,8 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
         let text = slot.stem().file_name(tries);
         let names = directory::names(&draft.entries);
         let right = names.iter().find(|name| name.first == file.first && name.text == text);
-        let new = right.is_none().then_some(New { text, first: file.first, bytes: file.bytes });
+        let new =
+            right.is_none().then_some(NewEntry { text, first: file.first, bytes: file.bytes });
         let is_old = |name: &Name| {
             read_name(&name.text)
                 .is_some_and(|(of, _)| of == slot.stem() || name.first == file.first)
@@ -128,7 +133,7 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
 }
 
 /// A file on the disk that has no name yet.
-struct Stored {
+struct UnlinkedFile {
     first: u32,
     bytes: u32,
     /// The table with it, and without what no name led to.
@@ -137,10 +142,10 @@ struct Stored {
 }
 
 /// Writes a file where nothing is, and looks whether it is there.
-fn store(volume: &Volume, bytes: u64) -> Result<Stored, NoRoom> {
+fn store(volume: &Volume, bytes: u64) -> Result<UnlinkedFile, NoSpace> {
     let free = volume.free();
     let free_bytes = (free.len() as u64).saturating_mul(volume.cluster_bytes());
-    let no_room = NoRoom::File { bytes, free: free_bytes };
+    let no_room = NoSpace::File { bytes, free: free_bytes };
     let count = usize::try_from(bytes.div_ceil(volume.cluster_bytes())).map_err(|_| no_room)?;
     // In one piece if there is one: firmware reads that at once.
     let is_one_piece = |piece: &&[u32]| match piece {
@@ -172,7 +177,7 @@ fn store(volume: &Volume, bytes: u64) -> Result<Stored, NoRoom> {
     steps.push(Step::Sync);
     steps.extend(places.into_iter().map(|(sector, from)| Step::Compare { sector, from }));
     let first = clusters.first().copied().unwrap_or_default();
-    Ok(Stored { first, bytes: file_bytes, links, steps })
+    Ok(UnlinkedFile { first, bytes: file_bytes, links, steps })
 }
 
 /// Frees the clusters of files that have lost their names.
@@ -208,24 +213,24 @@ fn forget_how_much_is_free(volume: &Volume) -> Option<Step> {
 }
 
 /// A file's new name.
-struct New {
+struct NewEntry {
     text: String,
     first: u32,
     bytes: u32,
 }
 
 /// A folder while it is changed.
-struct Draft<'a> {
+struct DirectoryEditor<'a> {
     volume: &'a Volume,
-    folder: &'a Folder,
+    folder: &'a Directory,
     /// As they are after the steps.
     entries: Vec<Entry>,
     steps: Vec<Step>,
 }
 
-impl<'a> Draft<'a> {
+impl<'a> DirectoryEditor<'a> {
     /// With nothing behind the last name: who adds one takes what follows for names.
-    fn new(volume: &'a Volume, folder: &'a Folder) -> Self {
+    fn new(volume: &'a Volume, folder: &'a Directory) -> Self {
         let mut entries = folder.entries.clone();
         let end = entries.iter().position(is_end).unwrap_or(entries.len());
         entries.iter_mut().skip(end).for_each(|entry| *entry = [END; 32]);
@@ -258,13 +263,13 @@ impl<'a> Draft<'a> {
     fn exchange(
         &mut self,
         is_old: impl Fn(&Name) -> bool,
-        new: Option<New>,
+        new: Option<NewEntry>,
         sector: Option<usize>,
-    ) -> Result<(), NoRoom> {
+    ) -> Result<(), NoSpace> {
         let names = directory::names(&self.entries);
         let old: Vec<&Name> = names.iter().filter(|name| is_old(name)).collect();
-        if let Some(New { text, first, bytes }) = new {
-            let alias = directory::free_alias(&names).ok_or(NoRoom::Name)?;
+        if let Some(NewEntry { text, first, bytes }) = new {
+            let alias = directory::free_alias(&names).ok_or(NoSpace::Name)?;
             let new = directory::compose(&text, &alias, first, bytes);
             let sectors = self.entries.len() / ENTRIES_PER_SECTOR;
             let wanted = sector.into_iter().chain(old.iter().map(|name| sector_of(name.head())));
@@ -272,7 +277,7 @@ impl<'a> Draft<'a> {
                 .filter(|sector| *sector < sectors)
                 .chain(0..sectors)
                 .find_map(|sector| place(&names, &old, sector, new.len()))
-                .ok_or(NoRoom::Name)?;
+                .ok_or(NoSpace::Name)?;
             // Nothing before it may say that there is no more.
             let mut entries = self.entries.clone();
             let before = sector_of(at).saturating_mul(ENTRIES_PER_SECTOR);

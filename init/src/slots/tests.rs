@@ -7,8 +7,8 @@ use std::sync::{Arc, LazyLock};
 
 use proptest::prelude::*;
 
+use super::fat32::Volume;
 use super::plan::Step;
-use super::volume::Volume;
 use super::*;
 use crate::os_image::{BuildId, Manifest};
 use disk::Disk;
@@ -264,7 +264,7 @@ fn a_version_that_failed_is_named_with_its_tries_at_every_later_boot() {
         machine.boot();
         assert_eq!(machine.running, version(1));
         let settled = settle(&slots_of(&machine.disk), version(1));
-        assert_eq!(settled, Settled { renames: Vec::new(), failed: Some((version(2), 3)) });
+        assert_eq!(settled, PostBootPlan { renames: Vec::new(), failed: Some((version(2), 3)) });
     }
 }
 
@@ -313,7 +313,7 @@ fn a_partition_of_a_file_is_staged_into_and_read_back() {
     let rests = Slot {
         image: version(2),
         rebuild: false,
-        tries: Some(Tries::REST),
+        tries: Some(BootCounter::REST),
         bytes: u32::try_from(image(version(2)).len()).expect("small"),
     };
     assert_eq!(partition.slots().last(), Some(&rests));
@@ -343,7 +343,7 @@ fn some_slots() -> impl Strategy<Value = Vec<Slot>> {
         let slot = |(minor, tries): (u16, Option<(u16, u16)>)| Slot {
             image: build(minor / 2, minor.into()),
             rebuild: minor % 2 == 1,
-            tries: tries.map(|(left, done)| Tries { left, done }),
+            tries: tries.map(|(left, done)| BootCounter { left, done }),
             bytes: 1,
         };
         slots.into_iter().map(slot).collect()
@@ -365,7 +365,7 @@ proptest! {
         let running = running.get(&slots).image;
         let settled = settle(&slots, running);
         let after = renamed(&slots, &settled.renames);
-        let again = Settled { renames: Vec::new(), failed: settled.failed };
+        let again = PostBootPlan { renames: Vec::new(), failed: settled.failed };
         prop_assert_eq!(settle(&after, running), again);
         let after = renamed(&after, &bless(&after, running));
         prop_assert_eq!(bless(&after, running), Vec::new());

@@ -13,7 +13,7 @@ mod socket;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-pub use session::{Ending, Session};
+pub use session::{CloseReason, Session};
 pub use socket::speak;
 
 /// A router, and what this machine is to it.
@@ -33,7 +33,7 @@ pub struct Peer {
 
 /// What is told with an address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Path {
+pub struct PathAttributes {
     /// At most some dozens.
     pub communities: Vec<u32>,
     /// The router shall take it only if no other machine tells one that is not.
@@ -41,4 +41,4 @@ pub struct Path {
 }
 
 /// The addresses that are here, of both families.
-pub type Routes = BTreeMap<IpAddr, Path>;
+pub type Routes = BTreeMap<IpAddr, PathAttributes>;

@@ -9,8 +9,8 @@ use std::os::fd::AsRawFd as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use podium_announce::link::{Drawn, LOOK, Responder, SINK};
-use podium_announce::standing::Standing;
+use podium_announce::layer2::{AnnouncedAddresses, LOOK, Responder, SINK};
+use podium_announce::quorum_contact::QuorumContact;
 use podium_link::netlink::{Netlink, OnLink};
 
 use self::namespace::{LIMIT, Namespace, write_setting};
@@ -83,9 +83,9 @@ impl Machine {
         Self { namespace, responder, now: Duration::ZERO }
     }
 
-    fn look(&mut self, addresses: &[&str], standing: Standing) -> Vec<String> {
+    fn look(&mut self, addresses: &[&str], standing: QuorumContact) -> Vec<String> {
         let answered = addresses.iter().copied().map(parsed).collect();
-        let drawn = Drawn { answered, ..Drawn::default() };
+        let drawn = AnnouncedAddresses { answered, ..AnnouncedAddresses::default() };
         self.now += LOOK;
         // Not every kernel has dummies. A bridge without ports drops as well, and is kept.
         if !addresses.is_empty() && !self.namespace.ip("link").contains(SINK) {
@@ -120,15 +120,15 @@ fn lan() -> (Namespace, Machine, Machine, Namespace) {
 #[test]
 fn an_address_is_answered_for_where_it_belongs_and_moves_without_being_asked_for() {
     let (_lan, mut one, mut two, client) = lan();
-    let networks = one.look(&[ADDRESSES[0], ADDRESSES[1], "198.51.100.1"], Standing::Sure);
+    let networks = one.look(&[ADDRESSES[0], ADDRESSES[1], "198.51.100.1"], QuorumContact::Sure);
     assert_eq!(networks, ["192.0.2.0/24", "fd00::/64"]);
     assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
     assert_eq!(client.finds("198.51.100.1"), None, "it is of another network");
-    one.look(&[], Standing::Sure);
+    one.look(&[], QuorumContact::Sure);
     assert!(!one.namespace.ip("link").contains(SINK));
     assert_eq!(one.namespace.ip("neighbour show proxy"), "");
     until("the client is told", || {
-        two.look(&ADDRESSES, Standing::Sure);
+        two.look(&ADDRESSES, QuorumContact::Sure);
         ADDRESSES.map(|it| client.believes(it)) == [Some(2); 2]
     });
 }
@@ -137,7 +137,7 @@ fn an_address_is_answered_for_where_it_belongs_and_moves_without_being_asked_for
 fn what_no_service_takes_reaches_no_port_of_the_machine_and_does_not_leave_it() {
     let (_lan, mut one, _two, client) = lan();
     let listener = one.namespace.run(|| TcpListener::bind("[::]:7")).expect("a port");
-    one.look(&ADDRESSES, Standing::Sure);
+    one.look(&ADDRESSES, QuorumContact::Sure);
     let port = listener.local_addr().expect("its address").port();
     let connects = |address, limit| {
         client.run(|| TcpStream::connect_timeout(&(parsed(address), port).into(), limit)).is_ok()
@@ -153,16 +153,16 @@ fn what_no_service_takes_reaches_no_port_of_the_machine_and_does_not_leave_it() 
 #[test]
 fn a_new_process_finds_what_the_last_one_left_and_a_link_that_was_down_answers_again() {
     let (_lan, mut one, _two, client) = lan();
-    one.look(&ADDRESSES, Standing::Sure);
+    one.look(&ADDRESSES, QuorumContact::Sure);
     let mut one = Machine::new(one.namespace);
     assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
-    one.look(&ADDRESSES[..1], Standing::Sure);
+    one.look(&ADDRESSES[..1], QuorumContact::Sure);
     assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1), None]);
     one.namespace.ip("link set eth0 down");
-    assert_eq!(one.look(&ADDRESSES[..1], Standing::Sure), [""; 0]);
+    assert_eq!(one.look(&ADDRESSES[..1], QuorumContact::Sure), [""; 0]);
     one.namespace.ip("link set eth0 up");
     until("it answers again", || {
-        one.look(&ADDRESSES[..1], Standing::Sure);
+        one.look(&ADDRESSES[..1], QuorumContact::Sure);
         client.finds(ADDRESSES[0]) == Some(1)
     });
 }
@@ -170,14 +170,14 @@ fn a_new_process_finds_what_the_last_one_left_and_a_link_that_was_down_answers_a
 #[test]
 fn a_machine_in_doubt_stops_and_goes_on_only_with_what_nobody_else_answers_for() {
     let (_lan, mut one, mut two, client) = lan();
-    one.look(&ADDRESSES, Standing::Sure);
-    one.look(&ADDRESSES, Standing::Paused);
+    one.look(&ADDRESSES, QuorumContact::Sure);
+    one.look(&ADDRESSES, QuorumContact::Paused);
     assert_eq!(ADDRESSES.map(|it| client.finds(it)), [None; 2]);
-    one.look(&ADDRESSES, Standing::Alone);
+    one.look(&ADDRESSES, QuorumContact::Alone);
     assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
-    two.look(&ADDRESSES, Standing::Sure);
+    two.look(&ADDRESSES, QuorumContact::Sure);
     until("it gives way", || {
-        one.look(&ADDRESSES, Standing::Alone);
+        one.look(&ADDRESSES, QuorumContact::Alone);
         one.namespace.ip("neighbour show proxy").is_empty()
     });
     assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(2); 2]);

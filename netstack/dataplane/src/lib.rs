@@ -18,16 +18,16 @@
 //!
 //! Invariants: no address translation between pods and nodes; a service's endpoints change for all packets at once.
 
-mod family;
-pub mod filter;
-mod flows;
+mod conntrack;
+mod ip_family;
+pub mod network_policy;
 mod nft;
 pub mod overlay;
 mod pods;
+mod service_proxy;
 mod services;
-mod table;
 
-pub use family::{Family, FamilyConfig, node_address};
+pub use ip_family::{Family, FamilyConfig, node_address};
 pub use pods::{PodLink, link_name};
 pub use services::{Endpoint, Protocol, ServiceAddress, ServiceChanges, ServiceRow, ServiceTable};
 
@@ -40,7 +40,7 @@ use podium_link::netlink::{Netlink, NetlinkError};
 
 use crate::nft::failed;
 use crate::nft::socket::NftSocket;
-use crate::table::{Former, Table};
+use crate::service_proxy::{PreviousRows, Table};
 
 /// The link that holds the node's addresses inside the cluster.
 pub const NODE_LINK: &str = "podium0";
@@ -144,7 +144,7 @@ impl Dataplane {
         }
         self.settle_ranges()?;
         self.settle_nodes()?;
-        self.settle_services(&Former::new())
+        self.settle_services(&PreviousRows::new())
     }
 
     /// Makes the kernel serve `desired` and nothing else, and returns how many rows are not what it was last told. This looks at every
@@ -166,12 +166,12 @@ impl Dataplane {
     /// The kernel refuses. The changes are remembered, and the next call, with or without more, makes up for it.
     pub fn change_services(&mut self, changes: ServiceChanges) -> Result<usize, DataplaneError> {
         let services = self.services.get_or_insert_default();
-        let mut former = Former::new();
+        let mut former = PreviousRows::new();
         for (service, row) in changes {
             if services.get(&service) == row.as_ref() {
                 continue;
             }
-            if flows::may_be_stale(&service, services.get(&service), row.as_ref()) {
+            if conntrack::may_be_stale(&service, services.get(&service), row.as_ref()) {
                 self.flows_due.insert(Family::of(service.address));
             }
             let before = match row {
@@ -183,7 +183,7 @@ impl Dataplane {
         self.settle_services(&former).map(|()| former.len())
     }
 
-    fn settle_services(&mut self, former: &Former) -> Result<(), DataplaneError> {
+    fn settle_services(&mut self, former: &PreviousRows) -> Result<(), DataplaneError> {
         let Some(services) = &self.services else { return Ok(()) };
         // Every table must hear of the changes, whatever became of the one before.
         let mut result = Ok(());
@@ -193,7 +193,7 @@ impl Dataplane {
         result?;
         for family in self.tables.keys() {
             if self.flows_due.contains(family) {
-                flows::forget_stale(&self.socket, *family, services)
+                conntrack::forget_stale(&self.socket, *family, services)
                     .map_err(failed("move flows"))?;
                 self.flows_due.remove(family);
             }
@@ -264,14 +264,14 @@ impl Dataplane {
             let table = self.tables.get(&Family::of(*address));
             table
                 .map(|it| it.config.node_address())
-                .ok_or(DataplaneError::Family(family::alone(*address)))
+                .ok_or(DataplaneError::Family(ip_family::alone(*address)))
         };
         let own: Vec<IpAddr> = pod.addresses.iter().map(own).collect::<Result<_, _>>()?;
         pods::attach(&mut self.netlink, pod, &own, self.mtu_bytes)?;
         let failed = |error| DataplaneError::Namespace(pod.name.to_owned(), error);
         let held = pod.namespace.try_clone_to_owned().map_err(failed)?;
         self.pods.insert(pod.name.to_owned(), held);
-        pod.addresses.iter().try_for_each(|address| table::add_pod(&self.socket, *address))
+        pod.addresses.iter().try_for_each(|address| service_proxy::add_pod(&self.socket, *address))
     }
 
     /// Disconnects a pod, by the name of its link and its addresses. One that is not connected is no error.
@@ -279,7 +279,9 @@ impl Dataplane {
     /// # Errors
     /// The kernel refuses.
     pub fn detach_pod(&mut self, link: &str, addresses: &[IpAddr]) -> Result<(), DataplaneError> {
-        addresses.iter().try_for_each(|address| table::remove_pod(&self.socket, *address))?;
+        addresses
+            .iter()
+            .try_for_each(|address| service_proxy::remove_pod(&self.socket, *address))?;
         self.pods.remove(link);
         if let Some(link) = self.netlink.link(link)? {
             self.netlink.delete_link(link.index)?;
@@ -316,7 +318,7 @@ impl Dataplane {
         for route in self.netlink.routes()? {
             let address = route.destination.address;
             if let Some(name) =
-                names.get(&route.link).filter(|_| route.destination == family::alone(address))
+                names.get(&route.link).filter(|_| route.destination == ip_family::alone(address))
             {
                 attached.entry(name.clone()).or_default().push(address);
             }

@@ -18,9 +18,9 @@
 //!
 //! Specifications: the WireGuard protocol (its data message adds 32 bytes to UDP and IP), RFC 7348 (VXLAN).
 
+mod desired_state;
 mod key;
 mod plan;
-mod want;
 mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,8 +32,8 @@ use podium_link::netlink::{Link, NeighbourTable, Netlink, NetlinkError, Route, V
 pub use key::{KeyError, PrivateKey, PublicKey};
 pub use wireguard::WireGuardError;
 
+use crate::overlay::desired_state::{LocalEndpoint, hardware_address};
 use crate::overlay::plan::{Step, Tables, plan};
-use crate::overlay::want::{Place, hardware_address};
 use crate::overlay::wireguard::WireGuard;
 
 /// The WireGuard link.
@@ -129,7 +129,7 @@ pub struct Underlay {
 
 /// What [`Overlay::apply`] did.
 #[derive(Debug, Default)]
-pub struct Applied {
+pub struct ApplyResult {
     /// The largest packet that fits through the overlay, in bytes: the pods' links must carry no larger one.
     pub mtu_bytes: u32,
     /// How many things were changed.
@@ -210,20 +210,20 @@ impl Overlay {
     ///
     /// # Errors
     /// No link has the address, or the overlay's link cannot be made or read. What fails for one peer does not keep others
-    /// from being programmed: it is in [`Applied::refused`].
+    /// from being programmed: it is in [`ApplyResult::refused`].
     pub fn apply(
         &mut self,
         own: IpAddr,
         peers: &BTreeMap<String, OverlayPeer>,
-    ) -> Result<Applied, OverlayError> {
+    ) -> Result<ApplyResult, OverlayError> {
         let uplink = self.netlink.link_with(own)?.ok_or(OverlayError::NoUplink(own))?;
         let mtu_bytes = self.mtu_bytes(&uplink, own, peers);
-        let mut applied = Applied { mtu_bytes, ..Applied::default() };
+        let mut applied = ApplyResult { mtu_bytes, ..ApplyResult::default() };
         self.remove_others(&mut applied)?;
         let device = self.ensure_device(own, &mut applied)?;
         let link = device.as_ref().map_or(uplink.index, |device| device.index);
         let (mode, behind_nat) = (&self.config.mode, self.underlay.behind_nat);
-        let place = Place { mode, link, own, node: self.node, ipv6: self.ipv6, behind_nat };
+        let place = LocalEndpoint { mode, link, own, node: self.node, ipv6: self.ipv6, behind_nat };
         let want = place.want(peers, &mut applied.refused);
         let mut have = self.observe(device.as_ref())?;
         self.let_roam(peers, &mut have);
@@ -259,7 +259,7 @@ impl Overlay {
     }
 
     /// The links of other modes: the config may have changed since the last start.
-    fn remove_others(&mut self, applied: &mut Applied) -> Result<(), OverlayError> {
+    fn remove_others(&mut self, applied: &mut ApplyResult) -> Result<(), OverlayError> {
         for (name, kind) in [(WIREGUARD_LINK, "wireguard"), (VXLAN_LINK, "vxlan")] {
             if self.config.mode.link() == Some(name) {
                 continue;
@@ -276,7 +276,7 @@ impl Overlay {
     fn ensure_device(
         &mut self,
         own: IpAddr,
-        applied: &mut Applied,
+        applied: &mut ApplyResult,
     ) -> Result<Option<Link>, OverlayError> {
         let mtu = applied.mtu_bytes;
         let device = match &self.config.mode {
@@ -295,7 +295,11 @@ impl Overlay {
         Ok(Some(device))
     }
 
-    fn ensure_wireguard(&mut self, mtu: u32, applied: &mut Applied) -> Result<Link, OverlayError> {
+    fn ensure_wireguard(
+        &mut self,
+        mtu: u32,
+        applied: &mut ApplyResult,
+    ) -> Result<Link, OverlayError> {
         let device = match self.netlink.link(WIREGUARD_LINK)? {
             Some(device) => device,
             None => {
@@ -315,7 +319,11 @@ impl Overlay {
         Ok(device)
     }
 
-    fn ensure_vxlan(&mut self, own: IpAddr, applied: &mut Applied) -> Result<Link, OverlayError> {
+    fn ensure_vxlan(
+        &mut self,
+        own: IpAddr,
+        applied: &mut ApplyResult,
+    ) -> Result<Link, OverlayError> {
         let (mac, mtu) = (hardware_address(self.node, own), applied.mtu_bytes);
         if let Some(device) = self.netlink.link(VXLAN_LINK)? {
             if device.mac == Some(mac) {
@@ -359,7 +367,7 @@ impl Overlay {
         let Cidr { address, prefix_length } = route.destination;
         let is_part = |all: Cidr| all.contains(address) && prefix_length > all.prefix_length;
         let to_pods = is_part(self.config.cluster_pods) || self.ipv6.is_some_and(is_part);
-        let source = want::source(self.node, self.ipv6, route.destination);
+        let source = desired_state::source(self.node, self.ipv6, route.destination);
         let through_gateway = route.gateway.is_some() && route.preferred_source == source;
         // In IPv6 the kernel has routes of its own on every link.
         let on_own_link = own_link == Some(route.link) && (address.is_ipv4() || to_pods);

@@ -11,7 +11,7 @@ use std::os::fd::BorrowedFd;
 use podium_link::Cidr;
 use podium_link::netlink::{Link, Neighbour, NeighbourTable, Netlink, NetlinkError, Route};
 
-use crate::family::{Family, FamilyConfig, alone};
+use crate::ip_family::{Family, FamilyConfig, alone};
 use crate::{DataplaneError, NODE_LINK};
 
 pub(crate) const LINK_PREFIX: &str = "veth";

@@ -23,18 +23,18 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RecordType};
-use podium_limits::{Bounds, Share, Shares, source};
+use podium_limits::{Quota, QuotaLimits, QuotaPermit, source};
 use tokio::sync::watch;
 
-use self::cache::{Cache, Said};
-pub(crate) use self::upstream::Remote;
-use crate::observed::Source;
+use self::cache::{Cache, CachedResponse};
+pub(crate) use self::upstream::UpstreamServer;
+use crate::stats::Source;
 use crate::wire::Reply;
 use crate::zone::plain;
 
 /// A busy node's pods ask a few hundred names a second; each takes milliseconds, and seconds if the upstream is silent. Eight pods
 /// that flood it leave room for the others.
-const UNDER_WAY: Bounds = Bounds { all: 512, each: 64 };
+const UNDER_WAY: QuotaLimits = QuotaLimits { all: 512, each: 64 };
 /// Then the next server is asked as well. Most names are found sooner, also those that a server has to ask for itself.
 const PATIENCE: Duration = Duration::from_millis(400);
 /// Pods' own resolvers wait 5 s before they ask again (resolv.conf(5)); the last try ends before that.
@@ -53,27 +53,27 @@ pub struct Upstreams {
 
 /// A question, as far as its answer depends on it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Key {
+pub(crate) struct CacheKey {
     pub(crate) name: Name,
     pub(crate) kind: RecordType,
     /// Whether they are wanted, and whether the asker checks them itself.
     pub(crate) signatures: (bool, bool),
 }
 
-pub(crate) enum Asked {
+pub(crate) enum ForwardResult {
     Now(Source, Reply),
-    Later(Pending),
+    Later(PendingQuery),
 }
 
 /// An answer that is to come.
-pub(crate) struct Pending {
-    said: watch::Receiver<Option<Said>>,
-    _place: Arc<Share<IpAddr>>,
+pub(crate) struct PendingQuery {
+    said: watch::Receiver<Option<CachedResponse>>,
+    _place: Arc<QuotaPermit<IpAddr>>,
 }
 
 pub(crate) struct Forwarder {
     routes: Mutex<Arc<Routes>>,
-    under_way: Shares<IpAddr>,
+    under_way: Quota<IpAddr>,
 }
 
 /// Upstreams, and what they have said. What comes late from earlier ones is not mixed into it.
@@ -81,36 +81,36 @@ pub(crate) struct Forwarder {
 struct Routes {
     upstreams: Upstreams,
     /// By their domain; the machine's own have the empty one.
-    remotes: HashMap<String, Vec<Arc<Remote>>>,
-    known: Mutex<Known>,
+    remotes: HashMap<String, Vec<Arc<UpstreamServer>>>,
+    known: Mutex<QueryCache>,
 }
 
 #[derive(Default)]
-struct Known {
+struct QueryCache {
     cache: Cache,
-    asked: HashMap<Key, watch::Receiver<Option<Said>>>,
+    asked: HashMap<CacheKey, watch::Receiver<Option<CachedResponse>>>,
 }
 
 impl Default for Forwarder {
     fn default() -> Self {
-        Self { routes: Mutex::default(), under_way: Shares::new(UNDER_WAY) }
+        Self { routes: Mutex::default(), under_way: Quota::new(UNDER_WAY) }
     }
 }
 
 impl Forwarder {
     /// Asks these from now on, and returns them. What is known of one that stays, stays.
-    pub(crate) fn route(&self, upstreams: &Upstreams) -> Vec<Arc<Remote>> {
+    pub(crate) fn route(&self, upstreams: &Upstreams) -> Vec<Arc<UpstreamServer>> {
         let mut routes = lock(&self.routes);
         if routes.upstreams != *upstreams {
             let stubs = upstreams.stubs.iter().map(|(domain, all)| (plain(domain), all));
             let mut remotes = HashMap::new();
             for (domain, addresses) in stubs.chain([(String::new(), &upstreams.machine)]) {
                 let before = routes.remotes.get(&domain).map_or(&[][..], Vec::as_slice);
-                let mut all: Vec<Arc<Remote>> = Vec::new();
+                let mut all: Vec<Arc<UpstreamServer>> = Vec::new();
                 for address in addresses {
                     if all.iter().all(|it| it.address != *address) {
                         let known = before.iter().find(|it| it.address == *address).cloned();
-                        all.push(known.unwrap_or_else(|| Remote::new(*address, &domain)));
+                        all.push(known.unwrap_or_else(|| UpstreamServer::new(*address, &domain)));
                     }
                 }
                 remotes.insert(domain, all);
@@ -122,22 +122,22 @@ impl Forwarder {
     }
 
     /// `spelled`: the key's name, as the zone would have it.
-    pub(crate) fn ask(&self, client: IpAddr, key: Key, spelled: &str) -> Asked {
+    pub(crate) fn ask(&self, client: IpAddr, key: CacheKey, spelled: &str) -> ForwardResult {
         let routes = Arc::clone(&lock(&self.routes));
         let remotes = routes.remotes_of(spelled);
         if remotes.is_empty() || remotes.iter().any(|remote| remote.comes_back(spelled)) {
-            return Asked::Now(Source::Cluster, Reply::of(ResponseCode::Refused));
+            return ForwardResult::Now(Source::Cluster, Reply::of(ResponseCode::Refused));
         }
-        let failure = || Asked::Now(Source::Upstream, Reply::of(ResponseCode::ServFail));
+        let failure = || ForwardResult::Now(Source::Upstream, Reply::of(ResponseCode::ServFail));
         let mut known = lock(&routes.known);
         if let Some((said, age)) = known.cache.get(&key, Instant::now()) {
-            return Asked::Now(Source::Cache, said.reply(age));
+            return ForwardResult::Now(Source::Cache, said.reply(age));
         }
         let Some(place) = self.under_way.take(source(client), 1).map(Arc::new) else {
             return failure();
         };
         if let Some(said) = known.asked.get(&key) {
-            return Asked::Later(Pending { said: said.clone(), _place: place });
+            return ForwardResult::Later(PendingQuery { said: said.clone(), _place: place });
         }
         let tries = upstream::in_order(remotes, &key);
         if tries.is_empty() {
@@ -155,12 +155,12 @@ impl Forwarder {
             tell.send_replace(Some(said));
             drop(held);
         });
-        Asked::Later(Pending { said, _place: place })
+        ForwardResult::Later(PendingQuery { said, _place: place })
     }
 }
 
 impl Routes {
-    fn remotes_of(&self, mut name: &str) -> &[Arc<Remote>] {
+    fn remotes_of(&self, mut name: &str) -> &[Arc<UpstreamServer>] {
         loop {
             match self.remotes.get(name) {
                 Some(remotes) => return remotes,
@@ -171,7 +171,7 @@ impl Routes {
     }
 }
 
-impl Pending {
+impl PendingQuery {
     pub(crate) async fn reply(mut self) -> Reply {
         let said = self.said.wait_for(Option::is_some).await.ok().and_then(|said| said.clone());
         said.unwrap_or_default().reply(Duration::ZERO)
@@ -179,14 +179,14 @@ impl Pending {
 }
 
 /// Asks one after the other, without giving up the earlier ones, until one knows.
-async fn find(mut remotes: Vec<Arc<Remote>>, key: &Key) -> Said {
+async fn find(mut remotes: Vec<Arc<UpstreamServer>>, key: &CacheKey) -> CachedResponse {
     remotes.truncate(TRIES_MAX);
     if let [only] = remotes.as_slice() {
         // A datagram may be lost.
         remotes.push(Arc::clone(only));
     }
     let (mut next, mut open) = (VecDeque::from(remotes), FuturesUnordered::new());
-    let mut last = Said::default();
+    let mut last = CachedResponse::default();
     loop {
         let asked = next.pop_front();
         if let Some(remote) = asked.clone() {
@@ -195,7 +195,7 @@ async fn find(mut remotes: Vec<Arc<Remote>>, key: &Key) -> Said {
         let ended = tokio::select! {
             ended = open.next() => ended,
             () = tokio::time::sleep(PATIENCE), if asked.is_some() => {
-                asked.iter().for_each(Remote::doubt);
+                asked.iter().for_each(UpstreamServer::doubt);
                 continue;
             }
         };

@@ -18,15 +18,15 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 mod forward;
-mod names;
-mod observed;
+mod resolver;
 mod server;
+mod stats;
 mod tcp;
 mod wire;
 mod zone;
 
 pub use forward::Upstreams;
-pub use names::Names;
-pub use observed::{Observed, Outcome, Source, Upstream};
+pub use resolver::DnsResolver;
 pub use server::{Server, ServerError};
+pub use stats::{DnsStats, Outcome, Source, Upstream};
 pub use zone::{Backend, Port, Service, ServiceKind, Zone};

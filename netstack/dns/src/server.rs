@@ -11,7 +11,7 @@ use rustix::net::sockopt;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
-use crate::names::{Desk, Names, Step};
+use crate::resolver::{DnsResolver, QueryBuffers, Resolution};
 use crate::tcp;
 use crate::wire::{DATAGRAM_BYTES, Transport};
 
@@ -33,7 +33,7 @@ pub enum ServerError {
 /// A name server on some addresses; it serves while [`Server::run`] runs.
 pub struct Server {
     sockets: Vec<(UdpSocket, TcpListener)>,
-    names: Names,
+    names: DnsResolver,
 }
 
 impl Server {
@@ -41,7 +41,7 @@ impl Server {
     ///
     /// # Errors
     /// An address is not this machine's, or is taken.
-    pub async fn bind(addresses: &[SocketAddr], names: Names) -> Result<Self, ServerError> {
+    pub async fn bind(addresses: &[SocketAddr], names: DnsResolver) -> Result<Self, ServerError> {
         let mut sockets = Vec::new();
         for address in addresses {
             let failed = |error| ServerError::Bind(*address, error);
@@ -70,15 +70,15 @@ impl Server {
 }
 
 /// An answer that cannot be sent at once is dropped: nobody waits because another one does not take theirs.
-async fn datagrams(socket: Arc<UdpSocket>, names: Names) -> io::Result<()> {
+async fn datagrams(socket: Arc<UdpSocket>, names: DnsResolver) -> io::Result<()> {
     let mut message = vec![0; usize::from(DATAGRAM_BYTES)];
-    let mut desk = Desk::default();
+    let mut desk = QueryBuffers::default();
     socket.writable().await?;
     loop {
         let (length, client) = socket.recv_from(&mut message).await?;
         match names.answer(&message[..length], (client.ip(), Transport::Udp), &mut desk) {
-            Step::Answered => drop(socket.try_send_to(&desk.out, client)),
-            Step::Later(later) => {
+            Resolution::Answered => drop(socket.try_send_to(&desk.out, client)),
+            Resolution::Later(later) => {
                 // The address is free for the next server as soon as this one has ended.
                 let socket = Arc::downgrade(&socket);
                 tokio::spawn(async move {
@@ -87,7 +87,7 @@ async fn datagrams(socket: Arc<UdpSocket>, names: Names) -> io::Result<()> {
                     }
                 });
             }
-            Step::Ignored => {}
+            Resolution::Ignored => {}
         }
     }
 }

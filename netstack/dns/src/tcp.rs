@@ -13,16 +13,16 @@ use hickory_resolver::proto::op::SerialMessage;
 use hickory_server::net::DnsStreamHandle as _;
 use hickory_server::net::runtime::iocompat::AsyncIoTokioAsStd;
 use hickory_server::server::TimeoutStream;
-use podium_limits::{Bounds, Strangers};
+use podium_limits::{QuotaLimits, UnauthenticatedPool};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use crate::names::{Desk, Names, Step};
+use crate::resolver::{DnsResolver, QueryBuffers, Resolution};
 use crate::wire::Transport;
 
 /// Each may hold a message of 64 KiB and a descriptor. A resolver needs one (RFC 7766, 6.2.2), a node has some 100 pods.
-const CONNECTIONS: Bounds = Bounds { all: 128, each: 8 };
+const CONNECTIONS: QuotaLimits = QuotaLimits { all: 128, each: 8 };
 /// An idle client keeps its connection for this long (RFC 7766, 6.2.3: "a few seconds").
 const IDLE: Duration = Duration::from_secs(10);
 /// Questions are answered one by one, so hardly more than one answer waits.
@@ -31,8 +31,8 @@ const ANSWERS_MAX: usize = 32;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 /// Answers for ever; the connections end with it.
-pub(crate) async fn serve(listener: TcpListener, names: Names) -> io::Result<()> {
-    let clients = Strangers::new(CONNECTIONS);
+pub(crate) async fn serve(listener: TcpListener, names: DnsResolver) -> io::Result<()> {
+    let clients = UnauthenticatedPool::new(CONNECTIONS);
     let mut connections = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
@@ -57,7 +57,7 @@ pub(crate) async fn serve(listener: TcpListener, names: Names) -> io::Result<()>
     }
 }
 
-async fn answer(stream: TcpStream, client: SocketAddr, names: &Names) {
+async fn answer(stream: TcpStream, client: SocketAddr, names: &DnsResolver) {
     let (questions, mut answers) =
         hickory_server::net::tcp::TcpStream::from_stream_with_buffer_size(
             AsyncIoTokioAsStd(stream),
@@ -67,11 +67,11 @@ async fn answer(stream: TcpStream, client: SocketAddr, names: &Names) {
     let mut questions = TimeoutStream::new(questions, IDLE);
     while let Some(Ok(question)) = questions.next().await {
         let (bytes, _) = question.into_parts();
-        let mut desk = Desk::default();
+        let mut desk = QueryBuffers::default();
         let answer = match names.answer(&bytes, (client.ip(), Transport::Tcp), &mut desk) {
-            Step::Answered => Some(desk.out),
-            Step::Later(later) => later.answer().await,
-            Step::Ignored => None,
+            Resolution::Answered => Some(desk.out),
+            Resolution::Later(later) => later.answer().await,
+            Resolution::Ignored => None,
         };
         // Who says what is no question has nothing to say.
         let Some(answer) = answer else { return };

@@ -36,7 +36,7 @@ pub(crate) enum Transport {
 }
 
 /// What somebody asks.
-pub(crate) struct Question {
+pub(crate) struct DnsQuery {
     pub(crate) query: Query,
     metadata: Metadata,
     /// With EDNS: whether signatures are wanted.
@@ -48,13 +48,13 @@ pub(crate) struct Question {
 }
 
 /// Why a message is not answered by looking its name up.
-pub(crate) enum NoQuestion {
+pub(crate) enum InvalidQuery {
     /// It is too short to be answered, or an answer: two servers would never end.
     Ignored,
     /// It is told so.
     Refused(Metadata, ResponseCode),
     /// The same, for one that could be read.
-    Declined(Box<Question>, ResponseCode),
+    Declined(Box<DnsQuery>, ResponseCode),
 }
 
 /// An answer of records.
@@ -71,26 +71,26 @@ pub(crate) struct Reply {
 
 /// An answer of the zone that needs no records.
 #[derive(Clone, Copy)]
-pub(crate) enum Short<'a> {
+pub(crate) enum FastReply<'a> {
     /// Of one family.
     Addresses(&'a [IpAddr]),
     /// None: the code, the zone that the name ends with, and the data of its SOA record (RFC 2308).
     Nothing { code: ResponseCode, apex: &'a str, authority: &'a [u8] },
 }
 
-impl Question {
-    pub(crate) fn read(message: &[u8], transport: Transport) -> Result<Self, NoQuestion> {
+impl DnsQuery {
+    pub(crate) fn read(message: &[u8], transport: Transport) -> Result<Self, InvalidQuery> {
         let mut decoder = BinDecoder::new(message);
         let Header { metadata, counts } =
-            Header::read(&mut decoder).map_err(|_| NoQuestion::Ignored)?;
+            Header::read(&mut decoder).map_err(|_| InvalidQuery::Ignored)?;
         if metadata.message_type != MessageType::Query {
-            return Err(NoQuestion::Ignored);
+            return Err(InvalidQuery::Ignored);
         }
         if metadata.op_code != OpCode::Query {
-            return Err(NoQuestion::Refused(metadata, ResponseCode::NotImp));
+            return Err(InvalidQuery::Refused(metadata, ResponseCode::NotImp));
         }
         let (query, end, edns) = body(&mut decoder, counts)
-            .ok_or(NoQuestion::Refused(metadata, ResponseCode::FormErr))?;
+            .ok_or(InvalidQuery::Refused(metadata, ResponseCode::FormErr))?;
         let room_bytes = match transport {
             Transport::Udp => edns.as_ref().map_or(0, Edns::max_payload).clamp(512, DATAGRAM_BYTES),
             Transport::Tcp => u16::MAX,
@@ -104,7 +104,7 @@ impl Question {
         let edns = edns.map(|edns| edns.flags().dnssec_ok);
         let question = Self { query, metadata, edns, room_bytes, end };
         match declined {
-            Some(code) => Err(NoQuestion::Declined(Box::new(question), code)),
+            Some(code) => Err(InvalidQuery::Declined(Box::new(question), code)),
             None => Ok(question),
         }
     }
@@ -118,15 +118,15 @@ impl Question {
     pub(crate) fn write_short(
         &self,
         message: &[u8],
-        short: Short<'_>,
+        short: FastReply<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), ProtoError> {
         self.write(out, |encoder, header| {
             header.metadata.authoritative = true;
             encoder.emit_vec(&message[HEADER_BYTES..self.end])?;
             match short {
-                Short::Addresses(addresses) => self.addresses(addresses, encoder, header),
-                Short::Nothing { code, apex, authority } => {
+                FastReply::Addresses(addresses) => self.addresses(addresses, encoder, header),
+                FastReply::Nothing { code, apex, authority } => {
                     header.metadata.response_code = code;
                     header.counts.authorities = 1;
                     // Behind it are a zero, the type and the class; before it a length.

@@ -29,7 +29,7 @@ const SCHEMA_VERSION: &str = "1.1.0";
 
 /// What a record says that is no address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Data {
+pub(crate) enum RecordData {
     /// CNAME.
     Alias(String),
     /// PTR.
@@ -46,7 +46,7 @@ pub(crate) enum Data {
 
 /// Which records a question is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum QueryType {
     V4,
     V6,
     Alias,
@@ -66,7 +66,7 @@ pub(crate) enum Answer<'a> {
     /// These, all of the family that was asked for.
     Addresses(Cow<'a, [IpAddr]>),
     /// These records.
-    Records(Vec<Data>),
+    Records(Vec<RecordData>),
     /// The name is another one's alias, which is asked for next.
     Alias(&'a str),
     /// The name exists without such records.
@@ -155,7 +155,7 @@ impl Zone {
     }
 
     /// Answers a question for a [`plain`] name.
-    pub(crate) fn lookup(&self, name: &str, kind: Kind) -> Answer<'_> {
+    pub(crate) fn lookup(&self, name: &str, kind: QueryType) -> Answer<'_> {
         let answer = match (below(name, &self.domain), reverse::apex(name)) {
             (Some(inside), _) => self.inside(inside, name, kind),
             (None, Some(_)) => self.pointer(name, kind),
@@ -167,14 +167,16 @@ impl Zone {
         }
     }
 
-    fn inside(&self, inside: &str, name: &str, kind: Kind) -> Answer<'_> {
+    fn inside(&self, inside: &str, name: &str, kind: QueryType) -> Answer<'_> {
         let (rest, last) = inside.rsplit_once('.').unwrap_or(("", inside));
         match (rest, last, kind) {
-            ("", "", Kind::Authority) => Answer::Records(vec![Data::Authority]),
-            ("", "", Kind::NameServer) => {
-                Answer::Records(vec![Data::NameServer(format!("ns.dns.{}", self.domain))])
+            ("", "", QueryType::Authority) => Answer::Records(vec![RecordData::Authority]),
+            ("", "", QueryType::NameServer) => {
+                Answer::Records(vec![RecordData::NameServer(format!("ns.dns.{}", self.domain))])
             }
-            ("", "dns-version", Kind::Text) => Answer::Records(vec![Data::Text(SCHEMA_VERSION)]),
+            ("", "dns-version", QueryType::Text) => {
+                Answer::Records(vec![RecordData::Text(SCHEMA_VERSION)])
+            }
             ("", "" | "dns-version" | "dns" | "pod" | "svc", _) => Answer::NoData,
             ("ns", "dns", _) => addresses(&self.own, kind),
             (_, "svc", _) => self.service(rest, name, kind),
@@ -184,7 +186,7 @@ impl Zone {
     }
 
     /// `rest`: what stands before `.svc` in `name`.
-    fn service(&self, rest: &str, name: &str, kind: Kind) -> Answer<'_> {
+    fn service(&self, rest: &str, name: &str, kind: QueryType) -> Answer<'_> {
         let mut dots = rest.rmatch_indices('.').map(|(at, _)| at);
         let (before, from) = match (dots.next(), dots.next()) {
             (None, _) if self.namespaces.contains_key(rest) => return Answer::NoData,
@@ -198,17 +200,18 @@ impl Zone {
         }
     }
 
-    fn pointer(&self, name: &str, kind: Kind) -> Answer<'_> {
+    fn pointer(&self, name: &str, kind: QueryType) -> Answer<'_> {
         /// Tenants say what is behind their services, so any number may name one address.
         const NAMES_MAX: usize = 16;
         let Some(address) = reverse::address(name) else { return Answer::Elsewhere };
         let found = self.pointers.range((address, Box::default())..);
         let found = found.take_while(|(it, _)| *it == address).take(NAMES_MAX);
-        let names: Vec<Data> =
-            found.map(|(_, name)| Data::Pointer(format!("{name}.svc.{}", self.domain))).collect();
+        let names: Vec<RecordData> = found
+            .map(|(_, name)| RecordData::Pointer(format!("{name}.svc.{}", self.domain)))
+            .collect();
         let is_own = || self.ranges.iter().any(|range| reverse::contains(*range, address));
         match names.is_empty() {
-            false if kind == Kind::Pointer => Answer::Records(names),
+            false if kind == QueryType::Pointer => Answer::Records(names),
             false => Answer::NoData,
             true if is_own() => Answer::NoSuchName,
             true => Answer::Elsewhere,
@@ -228,7 +231,7 @@ fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
 }
 
 /// `10-1-2-3.namespace`: such names need no pod to exist, so each namespace has some.
-fn pod(rest: &str, kind: Kind) -> Answer<'static> {
+fn pod(rest: &str, kind: QueryType) -> Answer<'static> {
     let Some((label, namespace)) = rest.split_once('.') else { return Answer::NoData };
     match service::undashed(label) {
         Some(address) if !namespace.contains('.') => owned([address].into_iter(), kind),
@@ -244,9 +247,9 @@ fn sorted(mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
 }
 
 /// The answer of a name that has these [`sorted`] addresses and nothing else.
-fn addresses(all: &[IpAddr], kind: Kind) -> Answer<'_> {
+fn addresses(all: &[IpAddr], kind: QueryType) -> Answer<'_> {
     match (kind, all.split_at(all.partition_point(IpAddr::is_ipv4))) {
-        (Kind::V4, (found @ [_, ..], _)) | (Kind::V6, (_, found @ [_, ..])) => {
+        (QueryType::V4, (found @ [_, ..], _)) | (QueryType::V6, (_, found @ [_, ..])) => {
             Answer::Addresses(found.into())
         }
         _ => Answer::NoData,
@@ -254,7 +257,7 @@ fn addresses(all: &[IpAddr], kind: Kind) -> Answer<'_> {
 }
 
 /// The same for addresses that are kept nowhere.
-fn owned(all: impl Iterator<Item = IpAddr>, kind: Kind) -> Answer<'static> {
+fn owned(all: impl Iterator<Item = IpAddr>, kind: QueryType) -> Answer<'static> {
     match addresses(&sorted(all.collect()), kind) {
         Answer::Addresses(found) => Answer::Addresses(found.into_owned().into()),
         _ => Answer::NoData,

@@ -12,11 +12,11 @@ use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::RecordType;
 use hickory_resolver::{Resolver, TokioResolver};
-use podium_dns::{Names, Server, Service, ServiceKind, Upstreams, Zone};
+use podium_dns::{DnsResolver, Server, Service, ServiceKind, Upstreams, Zone};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
-fn zone(domain: &str, services: &[(&str, ServiceKind)]) -> Names {
+fn zone(domain: &str, services: &[(&str, ServiceKind)]) -> DnsResolver {
     let mut zone = Zone::new(domain, &[]);
     for (name, kind) in services {
         let service = Service {
@@ -29,7 +29,7 @@ fn zone(domain: &str, services: &[(&str, ServiceKind)]) -> Names {
         zone.replace(service);
     }
     zone.set_whole();
-    Names::new(zone, Arc::default())
+    DnsResolver::new(zone, Arc::default())
 }
 
 fn cluster(last: u8) -> ServiceKind {
@@ -37,7 +37,7 @@ fn cluster(last: u8) -> ServiceKind {
 }
 
 /// Starts a server on a free port and returns its address.
-async fn start(names: Names) -> SocketAddr {
+async fn start(names: DnsResolver) -> SocketAddr {
     // The same number must be free for UDP and TCP.
     for _ in 0..50 {
         let probe = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use podium_gateway::table::{
-    Action, Backend, Certificate, Condition, Door, Port, Rule, Site, Table, Target,
+    Action, Backend, Certificate, Condition, Port, Rule, Table, Target, TlsMode, VirtualHost,
 };
 use podium_gateway::{Options, Proxy};
 
@@ -15,15 +15,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let [plain, secure, endpoint, chain, key] = &arguments[..] else {
         return Err("five arguments".into());
     };
-    let port = |door: Door| {
+    let port = |door: TlsMode| {
         let hosts = (0..999).map(|number| format!("{number}.example.org"));
-        let site = |host| (host, Site { door: door.clone(), rules: vec![0] });
+        let site = |host| (host, VirtualHost { door: door.clone(), rules: vec![0] });
         let sites = hosts.chain(["localhost".to_owned()]).map(site).collect();
-        Port { is_secure: door != Door::Plain, sites }
+        Port { is_secure: door != TlsMode::Plain, sites }
     };
     let backend = Some(Backend { name: "web".to_owned(), is_http2: false });
     let targets = vec![Target { weight: 1, backend, filters: Vec::new() }];
-    let doors = [(plain.parse()?, Door::Plain), (secure.parse()?, Door::Terminate(vec![0]))];
+    let doors = [(plain.parse()?, TlsMode::Plain), (secure.parse()?, TlsMode::Terminate(vec![0]))];
     let table = Table {
         ports: doors.map(|(number, door)| (number, port(door))).into(),
         rules: vec![Rule { conditions: vec![Condition::Prefix(String::new())], action: 0 }],

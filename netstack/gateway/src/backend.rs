@@ -42,10 +42,10 @@ pub(crate) enum Failure {
 }
 
 /// What an endpoint has answered.
-pub(crate) struct Answer {
+pub(crate) struct BackendResponse {
     pub(crate) response: Response<Incoming>,
     pub(crate) from: SocketAddr,
-    pub(crate) lease: Option<Lease>,
+    pub(crate) lease: Option<PooledConnection>,
 }
 
 /// See the module.
@@ -96,7 +96,10 @@ impl Pool {
     }
 
     /// Sends a request in the version of HTTP that it says, and waits for the head of the answer.
-    pub(crate) async fn send(&self, mut request: Request<Body>) -> Result<Answer, Failure> {
+    pub(crate) async fn send(
+        &self,
+        mut request: Request<Body>,
+    ) -> Result<BackendResponse, Failure> {
         for _ in 0..ATTEMPTS {
             let endpoint = self.next()?;
             let sent = match request.version() {
@@ -123,13 +126,13 @@ pub(crate) fn copy(request: &Request<Body>) -> Option<Request<Body>> {
 }
 
 /// The request, if it may be tried elsewhere.
-type Again = Option<Box<Request<Body>>>;
+type RetryableRequest = Option<Box<Request<Body>>>;
 
 fn spare(request: &Request<Body>, is_used: bool) -> Option<Request<Body>> {
     (is_used && request.method().is_idempotent()).then(|| copy(request)).flatten()
 }
 
-fn again(mut error: TrySendError<Request<Body>>, spare: Option<Request<Body>>) -> Again {
+fn again(mut error: TrySendError<Request<Body>>, spare: Option<Request<Body>>) -> RetryableRequest {
     error.take_message().or(spare).map(Box::new)
 }
 
@@ -186,7 +189,10 @@ impl Endpoint {
         Some(sender)
     }
 
-    async fn send_http1(self: Arc<Self>, request: Request<Body>) -> Result<Answer, Again> {
+    async fn send_http1(
+        self: Arc<Self>,
+        request: Request<Body>,
+    ) -> Result<BackendResponse, RetryableRequest> {
         let used = self.used_http1().await;
         let spare = spare(&request, used.is_some());
         let sender = match used {
@@ -197,7 +203,11 @@ impl Endpoint {
         let is_sent = request.body().is_end_stream();
         let response = sender.try_send_request(request).await.map_err(|it| again(it, spare))?;
         let from = self.address;
-        Ok(Answer { response, from, lease: Some(Lease { endpoint: self, sender, is_sent }) })
+        Ok(BackendResponse {
+            response,
+            from,
+            lease: Some(PooledConnection { endpoint: self, sender, is_sent }),
+        })
     }
 
     /// And whether it was used before.
@@ -220,25 +230,28 @@ impl Endpoint {
         Some((shared.insert(sender).clone(), false))
     }
 
-    async fn send_http2(self: Arc<Self>, request: Request<Body>) -> Result<Answer, Again> {
+    async fn send_http2(
+        self: Arc<Self>,
+        request: Request<Body>,
+    ) -> Result<BackendResponse, RetryableRequest> {
         let Some((mut sender, is_used)) = self.http2().await else {
             return Err(Some(Box::new(request)));
         };
         let spare = spare(&request, is_used);
         let response = sender.try_send_request(request).await.map_err(|it| again(it, spare))?;
-        Ok(Answer { response, from: self.address, lease: None })
+        Ok(BackendResponse { response, from: self.address, lease: None })
     }
 }
 
 /// A connection of HTTP/1.1 on which an answer comes. Dropped, it is closed.
-pub(crate) struct Lease {
+pub(crate) struct PooledConnection {
     endpoint: Arc<Endpoint>,
     sender: http1::SendRequest<Body>,
     /// Whether the request was all sent before its answer, for sure.
     is_sent: bool,
 }
 
-impl Lease {
+impl PooledConnection {
     /// The answer has ended.
     pub(crate) fn release(mut self) {
         if self.is_sent || self.sender.is_ready() {

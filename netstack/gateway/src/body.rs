@@ -8,8 +8,8 @@ use bytes::Bytes;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
-use crate::backend::Lease;
-use crate::connection::Visit;
+use crate::backend::PooledConnection;
+use crate::connection::InFlightRequest;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -81,16 +81,16 @@ impl hyper::body::Body for Body {
 }
 
 /// The body of an answer, and what ends with it.
-pub(crate) struct Reply {
+pub(crate) struct ResponseBody {
     pub(crate) body: Body,
     /// The connection that it comes by.
-    pub(crate) lease: Option<Lease>,
+    pub(crate) lease: Option<PooledConnection>,
     /// When it is broken off.
     pub(crate) deadline: Option<Pin<Box<Sleep>>>,
-    pub(crate) visit: Visit,
+    pub(crate) visit: InFlightRequest,
 }
 
-impl Reply {
+impl ResponseBody {
     /// All has come: the connection is free for another request.
     fn release(&mut self) {
         if let Some(lease) = self.lease.take() {
@@ -99,7 +99,7 @@ impl Reply {
     }
 }
 
-impl hyper::body::Body for Reply {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = Error;
 
@@ -130,7 +130,7 @@ impl hyper::body::Body for Reply {
     }
 }
 
-impl Drop for Reply {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
         if self.body.is_end_stream() {
             self.release();

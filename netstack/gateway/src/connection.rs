@@ -11,17 +11,17 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use podium_limits::Place;
+use podium_limits::ConnectionSlot;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
-use crate::journal::Line;
+use crate::access_log::AccessLogEntry;
+use crate::idle_timeout::{Activity, Closer, MonitoredSocket};
 use crate::proxy::Shared;
 use crate::routing::Action;
-use crate::table::Door;
-use crate::watchdog::{Activity, Closer, Watched};
+use crate::table::TlsMode;
 use crate::{lock, request, tls};
 
 /// What is held of a body on its way, and the largest head of HTTP/1.1.
@@ -56,17 +56,17 @@ pub(crate) struct Client {
 }
 
 /// A request, from its head to the end of its answer. Dropped, it is in the journal.
-pub(crate) struct Visit {
+pub(crate) struct InFlightRequest {
     client: Arc<Client>,
-    line: Option<Line>,
+    line: Option<AccessLogEntry>,
     /// Among the streams that are under way.
-    place: Option<Place<Closer>>,
+    place: Option<ConnectionSlot<Closer>>,
 }
 
-impl Visit {
+impl InFlightRequest {
     pub(crate) fn begin(client: &Arc<Client>, asked: [&str; 3]) -> Self {
         client.activity.begin();
-        let line = Some(Line::begin(client.address, asked));
+        let line = Some(AccessLogEntry::begin(client.address, asked));
         Self { client: Arc::clone(client), line, place: None }
     }
 
@@ -76,17 +76,17 @@ impl Visit {
         self.place = Some(self.client.shared.streams.enter(self.client.address, closer));
     }
 
-    pub(crate) fn note(&mut self, change: impl FnOnce(&mut Line)) {
+    pub(crate) fn note(&mut self, change: impl FnOnce(&mut AccessLogEntry)) {
         if let Some(line) = &mut self.line {
             change(line);
         }
     }
 }
 
-impl Drop for Visit {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.client.activity.end();
-        if let Some(mut closer) = self.place.take().and_then(Place::leave) {
+        if let Some(mut closer) = self.place.take().and_then(ConnectionSlot::leave) {
             closer.0.take();
         }
         if let Some(line) = self.line.take() {
@@ -99,7 +99,7 @@ impl Drop for Visit {
 pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAddr, port: u16) {
     let Ok(address_told) = HeaderValue::try_from(address.to_string()) else { return };
     let (activity, second) = (Arc::<Activity>::default(), shared.options.second);
-    let stream = Watched(stream, Arc::clone(&activity));
+    let stream = MonitoredSocket(stream, Arc::clone(&activity));
     let client = Client {
         shared,
         address,
@@ -116,7 +116,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAdd
     }
 }
 
-async fn open(mut client: Client, stream: Watched) -> io::Result<()> {
+async fn open(mut client: Client, stream: MonitoredSocket) -> io::Result<()> {
     let is_secure = client.shared.routing().ports.get(&client.port).is_some_and(|it| it.is_secure);
     let stream: Option<Box<dyn Stream>> = match is_secure {
         true => Box::pin(open_secure(&mut client, stream)).await?,
@@ -129,37 +129,37 @@ async fn open(mut client: Client, stream: Watched) -> io::Result<()> {
 }
 
 /// What becomes of TLS for a name.
-enum Way {
+enum TlsHandling {
     Ended(Arc<ServerConfig>),
     Passed(Arc<Action>),
 }
 
-fn way(client: &Client, name: &str) -> Option<Way> {
+fn way(client: &Client, name: &str) -> Option<TlsHandling> {
     let routing = client.shared.routing();
     let site = routing.site(client.port, name)?;
     match &site.door {
-        Door::Terminate(shown) => routing.door(shown).map(Way::Ended),
-        Door::Pass => routing.first(site).map(Way::Passed),
-        Door::Plain => None,
+        TlsMode::Terminate(shown) => routing.door(shown).map(TlsHandling::Ended),
+        TlsMode::Pass => routing.first(site).map(TlsHandling::Passed),
+        TlsMode::Plain => None,
     }
 }
 
 /// Gives what is inside, if TLS ends here.
 async fn open_secure(
     client: &mut Client,
-    mut stream: Watched,
+    mut stream: MonitoredSocket,
 ) -> io::Result<Option<Box<dyn Stream>>> {
     /// A fatal alert, `unrecognized_name` (RFC 6066, 3).
     const UNKNOWN_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
     let (hello, read) = tls::hello(&mut stream).await?;
     let name = hello.client_hello().server_name().unwrap_or_default().to_ascii_lowercase();
     match way(client, &name) {
-        Some(Way::Ended(config)) => {
+        Some(TlsHandling::Ended(config)) => {
             client.server_name = Some(name);
             let stream = StartHandshake::from_parts(hello, stream).into_stream(config).await?;
             return Ok(Some(Box::new(stream)));
         }
-        Some(Way::Passed(action)) => pass(client, &name, &action, (&read, stream)).await?,
+        Some(TlsHandling::Passed(action)) => pass(client, &name, &action, (&read, stream)).await?,
         None => stream.write_all(&UNKNOWN_NAME).await?,
     }
     Ok(None)
@@ -169,9 +169,9 @@ async fn pass(
     client: &Client,
     name: &str,
     action: &Action,
-    (read, mut stream): (&[u8], Watched),
+    (read, mut stream): (&[u8], MonitoredSocket),
 ) -> io::Result<()> {
-    let mut line = Line::begin(client.address, ["TLS", name, ""]);
+    let mut line = AccessLogEntry::begin(client.address, ["TLS", name, ""]);
     let backend = action.target(action.draw()).and_then(|target| target.backend.as_ref());
     let connected = match backend.and_then(|backend| action.pool(backend)) {
         Some(pool) => pool.connect().await.ok(),

@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What the node wants.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Order {
+pub enum ControlRequest {
     /// [`Proxy::serve`]; answered with [`Proxy::troubles`]. After a table without ports the process ends with its last connection.
     Serve(Table, Endpoints),
     /// [`Proxy::place`]; answered likewise.
@@ -42,9 +42,9 @@ pub enum Order {
 
 /// The process, as the node has it. Dropping this leaves it running.
 #[derive(Debug)]
-pub struct Remote(UnixStream);
+pub struct ControlClient(UnixStream);
 
-impl Remote {
+impl ControlClient {
     /// The one that runs, if one does.
     pub async fn find(socket: &Path) -> Option<Self> {
         UnixStream::connect(socket).await.ok().map(Self)
@@ -72,7 +72,7 @@ impl Remote {
     ///
     /// # Errors
     /// The process has ended, or hangs. It is not to be asked again.
-    pub async fn ask(&mut self, order: &Order) -> io::Result<String> {
+    pub async fn ask(&mut self, order: &ControlRequest) -> io::Result<String> {
         let order = postcard::to_stdvec(order).map_err(io::Error::other)?;
         let answered = async {
             write(&mut self.0, &order).await?;
@@ -103,10 +103,10 @@ pub(crate) async fn obey(proxy: Arc<Proxy>, mut node: UnixStream) -> io::Result<
         let (order, proxy) = (read(&mut node, ORDER_BYTES_MAX).await?, Arc::clone(&proxy));
         let carry_out = move || {
             match postcard::from_bytes(&order).map_err(io::Error::other)? {
-                Order::Serve(table, endpoints) => proxy.serve(table, &endpoints),
-                Order::Place(endpoints) => proxy.place(&endpoints),
-                Order::Metrics => return Ok(proxy.metrics()),
-                Order::Log => return Ok(proxy.log()),
+                ControlRequest::Serve(table, endpoints) => proxy.serve(table, &endpoints),
+                ControlRequest::Place(endpoints) => proxy.place(&endpoints),
+                ControlRequest::Metrics => return Ok(proxy.metrics()),
+                ControlRequest::Log => return Ok(proxy.log()),
             }
             io::Result::Ok(proxy.troubles())
         };

@@ -16,11 +16,12 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod access_log;
 mod backend;
 mod body;
 mod connection;
 pub mod control;
-mod journal;
+mod idle_timeout;
 pub mod path;
 pub mod process;
 mod proxy;
@@ -28,7 +29,6 @@ mod request;
 mod routing;
 pub mod table;
 mod tls;
-mod watchdog;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -6,18 +6,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use podium_limits::{Bounds, Shares, Strangers};
-use podium_telemetry::Page;
+use podium_limits::{Quota, QuotaLimits, UnauthenticatedPool};
+use podium_telemetry::Exposition;
 use rustls::server::{ServerSessionMemoryCache, StoresServerSessions};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::journal::Journal;
+use crate::access_log::AccessLog;
+use crate::idle_timeout::Closer;
 use crate::routing::Routing;
 use crate::table::{Endpoints, Table};
-use crate::watchdog::Closer;
 use crate::{connection, lock};
 
 /// Connections that the kernel holds until they are taken.
@@ -43,18 +43,18 @@ pub struct Proxy {
     shared: Arc<Shared>,
     sessions: Arc<dyn StoresServerSessions>,
     /// Locked while anything changes.
-    ports: Mutex<BTreeMap<u16, io::Result<Listening>>>,
+    ports: Mutex<BTreeMap<u16, io::Result<ListenerTask>>>,
 }
 
 /// What all connections have.
 pub(crate) struct Shared {
     pub(crate) options: Options,
     routing: Mutex<Arc<Routing>>,
-    connections: Strangers<oneshot::Sender<()>>,
-    pub(crate) streams: Strangers<Closer>,
+    connections: UnauthenticatedPool<oneshot::Sender<()>>,
+    pub(crate) streams: UnauthenticatedPool<Closer>,
     /// For mirrors.
-    pub(crate) copies: Shares<IpAddr>,
-    pub(crate) journal: Journal,
+    pub(crate) copies: Quota<IpAddr>,
+    pub(crate) journal: AccessLog,
 }
 
 impl Shared {
@@ -63,9 +63,9 @@ impl Shared {
     }
 }
 
-struct Listening(JoinHandle<()>);
+struct ListenerTask(JoinHandle<()>);
 
-impl Drop for Listening {
+impl Drop for ListenerTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -80,11 +80,11 @@ impl Proxy {
             options,
             routing: Mutex::default(),
             // All clients may have one address, that of a balancer.
-            connections: Strangers::new(Bounds { all, each: all }),
+            connections: UnauthenticatedPool::new(QuotaLimits { all, each: all }),
             // One whose client does not read holds more than a connection does.
-            streams: Strangers::new(Bounds { all: all / 2, each: all / 2 }),
-            copies: Shares::new(Bounds { all: all / 4, each: all / 8 }),
-            journal: Journal::default(),
+            streams: UnauthenticatedPool::new(QuotaLimits { all: all / 2, each: all / 2 }),
+            copies: Quota::new(QuotaLimits { all: all / 4, each: all / 8 }),
+            journal: AccessLog::default(),
         };
         let sessions = ServerSessionMemoryCache::new(SESSIONS);
         Self { shared: Arc::new(shared), sessions, ports: Mutex::default() }
@@ -113,13 +113,13 @@ impl Proxy {
         self.shared.routing().pools.values().for_each(|pool| pool.sweep());
     }
 
-    fn listen(&self, ports: &mut BTreeMap<u16, io::Result<Listening>>) {
+    fn listen(&self, ports: &mut BTreeMap<u16, io::Result<ListenerTask>>) {
         let routing = self.shared.routing();
         ports.retain(|port, listening| listening.is_ok() && routing.ports.contains_key(port));
         for &port in routing.ports.keys() {
             ports.entry(port).or_insert_with(|| {
                 let listener = bind(SocketAddr::new(self.shared.options.address, port))?;
-                Ok(Listening(tokio::spawn(accept(Arc::clone(&self.shared), listener, port))))
+                Ok(ListenerTask(tokio::spawn(accept(Arc::clone(&self.shared), listener, port))))
             });
         }
     }
@@ -153,7 +153,7 @@ impl Proxy {
     /// In the text of Prometheus.
     #[must_use]
     pub fn metrics(&self) -> String {
-        let mut page = Page::default();
+        let mut page = Exposition::default();
         page.gauge("podium_gateway_connections", "Connections of clients that are open.");
         page.count(&[], self.connections() as u64);
         page.gauge("podium_gateway_listening", "Whether a port that is asked for could be had.");

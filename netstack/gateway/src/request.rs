@@ -15,12 +15,12 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use podium_limits::source;
 
-use crate::backend::{self, Answer, Failure, Lease};
-use crate::body::{Body, Reply};
-use crate::connection::{BUFFER_BYTES, Client, Visit};
+use crate::backend::{self, BackendResponse, Failure, PooledConnection};
+use crate::body::{Body, ResponseBody};
+use crate::connection::{BUFFER_BYTES, Client, InFlightRequest};
 use crate::lock;
 use crate::routing::{Action, below};
-use crate::table::{Backend, Door, Filter};
+use crate::table::{Backend, Filter, TlsMode};
 
 /// A mirror that takes longer is given up.
 const MIRROR_LIMIT: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ const MIRROR_LIMIT: Duration = Duration::from_secs(10);
 const HEADERS_MAX: usize = 256;
 
 /// A request that has found its rule.
-struct Matched<'a> {
+struct MatchedRequest<'a> {
     client: &'a Client,
     action: &'a Action,
     /// How much of the path a prefix has matched.
@@ -37,13 +37,16 @@ struct Matched<'a> {
     upgrade: Option<OnUpgrade>,
 }
 
-type Outcome = Result<(Response<Body>, Option<Lease>), StatusCode>;
+type Outcome = Result<(Response<Body>, Option<PooledConnection>), StatusCode>;
 
-pub(crate) async fn answer(client: Arc<Client>, request: Request<Incoming>) -> Response<Reply> {
+pub(crate) async fn answer(
+    client: Arc<Client>,
+    request: Request<Incoming>,
+) -> Response<ResponseBody> {
     let (mut head, body) = request.into_parts();
     let host = head::host(&mut head);
     let asked = [head.method.as_str(), host.as_deref().unwrap_or_default(), head.uri.path()];
-    let mut visit = Visit::begin(&client, asked);
+    let mut visit = InFlightRequest::begin(&client, asked);
     let form = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let is_grpc = form.starts_with(b"application/grpc");
     let mut deadline = None;
@@ -58,7 +61,7 @@ pub(crate) async fn answer(client: Arc<Client>, request: Request<Incoming>) -> R
         let upgrade = head::settle(&mut head)?;
         let (action, prefix_bytes) = find(&client, &host, &head)?;
         visit.note(|line| line.route = Some(Arc::clone(&action.route)));
-        let matched = Matched { client: &client, action: &action, prefix_bytes, upgrade };
+        let matched = MatchedRequest { client: &client, action: &action, prefix_bytes, upgrade };
         deadline = action.said.timeout.map(|limit| Box::pin(tokio::time::sleep(limit)));
         let mut followed = pin!(matched.follow(head, Body::of(body), &mut visit));
         let Some(deadline) = &mut deadline else { return followed.await };
@@ -72,7 +75,7 @@ pub(crate) async fn answer(client: Arc<Client>, request: Request<Incoming>) -> R
     visit.note(|line| line.status = status.as_u16());
     let deadline = deadline.filter(|_| outcome.is_ok());
     let (response, lease) = outcome.unwrap_or_else(|status| (refusal(status, is_grpc), None));
-    response.map(|body| Reply { body, lease, deadline, visit })
+    response.map(|body| ResponseBody { body, lease, deadline, visit })
 }
 
 fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize), StatusCode> {
@@ -80,10 +83,10 @@ fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize
     let site = routing.site(client.port, host).ok_or(StatusCode::NOT_FOUND)?;
     // Nobody is served under another's certificate, and nothing in the clear that is meant for TLS.
     let fits = match (&client.server_name, &site.door) {
-        (Some(name), Door::Terminate(_)) => {
+        (Some(name), TlsMode::Terminate(_)) => {
             name == host || routing.site(client.port, name).is_some_and(|it| it.door == site.door)
         }
-        (None, Door::Plain) => true,
+        (None, TlsMode::Plain) => true,
         _ => false,
     };
     if !fits {
@@ -92,8 +95,8 @@ fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize
     routing.find(site, host, head).ok_or(StatusCode::NOT_FOUND)
 }
 
-impl Matched<'_> {
-    async fn follow(mut self, mut head: Parts, body: Body, visit: &mut Visit) -> Outcome {
+impl MatchedRequest<'_> {
+    async fn follow(mut self, mut head: Parts, body: Body, visit: &mut InFlightRequest) -> Outcome {
         let (action, drawn) = (self.action, self.action.draw());
         let target = action.target(drawn);
         let of_target = target.map(|target| target.filters.as_slice()).unwrap_or_default();
@@ -141,7 +144,7 @@ impl Matched<'_> {
             tokio::spawn(tokio::time::timeout(MIRROR_LIMIT, async move {
                 let (_share, answer) = (share, pool.send(copy).await.ok()?);
                 Body::of(answer.response.into_body()).gather(BUFFER_BYTES as u64).await.ok()?;
-                answer.lease.map(Lease::release)
+                answer.lease.map(PooledConnection::release)
             }));
         }
         Ok(())
@@ -151,7 +154,7 @@ impl Matched<'_> {
         &mut self,
         to: &Backend,
         mut request: Request<Body>,
-        visit: &mut Visit,
+        visit: &mut InFlightRequest,
     ) -> Outcome {
         let pool = self.action.pool(to).ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
         let upgrade = self.upgrade.take().filter(|_| !to.is_http2);
@@ -159,7 +162,7 @@ impl Matched<'_> {
             head::ask_for_websocket(request.headers_mut());
         }
         head::address(&mut request, to.is_http2)?;
-        let Answer { mut response, from, mut lease } =
+        let BackendResponse { mut response, from, mut lease } =
             pool.send(request).await.map_err(|failure| match failure {
                 Failure::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
                 Failure::Broken => StatusCode::BAD_GATEWAY,

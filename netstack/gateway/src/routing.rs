@@ -14,7 +14,8 @@ use rustls::sign::CertifiedKey;
 
 use crate::backend::Pool;
 use crate::table::{
-    self, Backend, Certificate, Condition, Door, Filter, Site, Table, Target, Text, covering,
+    self, Backend, Certificate, Condition, Filter, StringMatch, Table, Target, TlsMode,
+    VirtualHost, covering,
 };
 use crate::{path, tls};
 
@@ -65,7 +66,7 @@ impl Routing {
             next.keys.extend(made.map(|made| (certificate.clone(), made)));
         }
         for site in ports.values().flat_map(|port| port.sites.values()) {
-            if let Door::Terminate(shown) = &site.door
+            if let TlsMode::Terminate(shown) = &site.door
                 && !next.doors.contains_key(shown)
             {
                 let keys = shown.iter().filter_map(|at| next.keys.get(certificates.get(*at)?));
@@ -82,7 +83,7 @@ impl Routing {
     }
 
     /// The site of a host, which is in lower case.
-    pub(crate) fn site(&self, port: u16, host: &str) -> Option<&Site> {
+    pub(crate) fn site(&self, port: u16, host: &str) -> Option<&VirtualHost> {
         let sites = &self.ports.get(&port)?.sites;
         covering(host).find_map(|host| sites.get(&*host))
     }
@@ -93,14 +94,14 @@ impl Routing {
     }
 
     /// What is done with connections that are passed through.
-    pub(crate) fn first(&self, site: &Site) -> Option<Arc<Action>> {
+    pub(crate) fn first(&self, site: &VirtualHost) -> Option<Arc<Action>> {
         self.actions.get(self.rules.get(*site.rules.first()?)?.action).cloned()
     }
 
     /// What is done with a request, and how many bytes of its path a prefix has matched.
     pub(crate) fn find(
         &self,
-        site: &Site,
+        site: &VirtualHost,
         host: &str,
         head: &Parts,
     ) -> Option<(Arc<Action>, usize)> {
@@ -138,10 +139,12 @@ impl Routing {
         }
     }
 
-    fn is(&self, text: &Text, given: &[u8]) -> bool {
+    fn is(&self, text: &StringMatch, given: &[u8]) -> bool {
         match text {
-            Text::Exact(text) => text.as_bytes() == given,
-            Text::Like(like) => self.expressions.get(like).is_some_and(|it| it.is_match(given)),
+            StringMatch::Exact(text) => text.as_bytes() == given,
+            StringMatch::Like(like) => {
+                self.expressions.get(like).is_some_and(|it| it.is_match(given))
+            }
         }
     }
 }
@@ -183,9 +186,9 @@ fn backends(action: &table::Action) -> impl Iterator<Item = &Backend> {
 
 fn pattern(condition: &Condition) -> Option<&str> {
     match condition {
-        Condition::Path(Text::Like(pattern))
-        | Condition::Header(_, Text::Like(pattern))
-        | Condition::Query(_, Text::Like(pattern)) => Some(pattern),
+        Condition::Path(StringMatch::Like(pattern))
+        | Condition::Header(_, StringMatch::Like(pattern))
+        | Condition::Query(_, StringMatch::Like(pattern)) => Some(pattern),
         _ => None,
     }
 }

@@ -34,21 +34,21 @@ pub struct Port {
     /// Whether connections begin with TLS.
     pub is_secure: bool,
     /// By host: a name, `*.` and a name, or empty for all. Of those that cover a request's host only the narrowest counts.
-    pub sites: BTreeMap<String, Site>,
+    pub sites: BTreeMap<String, VirtualHost>,
 }
 
 /// What is served for a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Site {
+pub struct VirtualHost {
     /// What becomes of TLS.
-    pub door: Door,
+    pub door: TlsMode,
     /// The first that fits a request is followed.
     pub rules: Vec<usize>,
 }
 
 /// What becomes of TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Door {
+pub enum TlsMode {
     /// There is none.
     Plain,
     /// It ends here, with the one of these certificates that suits the client.
@@ -72,20 +72,20 @@ pub enum Condition {
     /// Its host has so many dots.
     Dots(usize),
     /// Its path, in [normal form](crate::path).
-    Path(Text),
+    Path(StringMatch),
     /// Its path begins with these whole segments; no slash ends them.
     Prefix(String),
     /// Its method.
     Method(String),
     /// A header, by its name in lower case.
-    Header(String, Text),
+    Header(String, StringMatch),
     /// The first parameter of its query that has this name.
-    Query(String, Text),
+    Query(String, StringMatch),
 }
 
 /// What a text is to be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Text {
+pub enum StringMatch {
     /// This.
     Exact(String),
     /// Anything of which an [`expression`] matches the whole.
@@ -129,11 +129,11 @@ pub struct Backend {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Filter {
     /// To the headers of the request.
-    Request(Vec<Edit>),
+    Request(Vec<HeaderEdit>),
     /// To those of the answer.
-    Response(Vec<Edit>),
+    Response(Vec<HeaderEdit>),
     /// The backend is asked for another host, or path.
-    Rewrite(Place),
+    Rewrite(UrlRewrite),
     /// The client is sent elsewhere.
     Redirect(Redirect),
     /// Of so many requests in so many, another backend gets a copy. Its answer is dropped.
@@ -142,7 +142,7 @@ pub enum Filter {
 
 /// A change of the header of a name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Edit {
+pub enum HeaderEdit {
     /// This value and no other.
     Set(String, String),
     /// This value too.
@@ -153,7 +153,7 @@ pub enum Edit {
 
 /// What differs from the request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct UrlRewrite {
     /// The host.
     pub host: Option<String>,
     /// The path.
@@ -179,7 +179,7 @@ pub struct Redirect {
     /// If not said, the usual one of a scheme that is said, else the one that it came to.
     pub port: Option<u16>,
     /// The rest.
-    pub place: Place,
+    pub place: UrlRewrite,
 }
 
 /// A chain of certificates and its key, in PEM.

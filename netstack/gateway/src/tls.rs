@@ -38,7 +38,7 @@ pub(crate) fn config(
 ) -> Option<Arc<ServerConfig>> {
     let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()));
     let builder = builder.with_safe_default_protocol_versions().ok()?.with_no_client_auth();
-    let mut config = builder.with_cert_resolver(Arc::new(Choice(keys)));
+    let mut config = builder.with_cert_resolver(Arc::new(CertificateResolver(keys)));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.session_storage = Arc::clone(sessions);
     Some(Arc::new(config))
@@ -46,9 +46,9 @@ pub(crate) fn config(
 
 /// The first certificate that the client can check and that has the name; else the first.
 #[derive(Debug)]
-struct Choice(Vec<Arc<CertifiedKey>>);
+struct CertificateResolver(Vec<Arc<CertifiedKey>>);
 
-impl ResolvesServerCert for Choice {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let suits = |key: &Arc<CertifiedKey>| {
             let name = ServerName::try_from(hello.server_name()?).ok()?;

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use podium_gateway::control::{Order, Remote};
+use podium_gateway::control::{ControlClient, ControlRequest};
 use podium_gateway::table::{Endpoints, Port, Table};
 
 const SOCKET: &str = "PODIUM_GATEWAY_SOCKET";
@@ -32,18 +32,20 @@ fn the_process_outlives_who_has_told_it_and_ends_without_a_table() {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");
-    let ask = |order: Order| {
+    let ask = |order: ControlRequest| {
         runtime
-            .block_on(async { Remote::find(&socket).await.expect("there").ask(&order).await })
+            .block_on(async {
+                ControlClient::find(&socket).await.expect("there").ask(&order).await
+            })
             .expect("an answer")
     };
     let table = Table { ports: [(PORT, Port::default())].into(), ..Table::default() };
-    assert_eq!(ask(Order::Serve(table, Endpoints::new())), "");
+    assert_eq!(ask(ControlRequest::Serve(table, Endpoints::new())), "");
     drop(
         TcpStream::connect((Ipv4Addr::LOCALHOST, PORT))
             .expect("a low port, though nobody is connected"),
     );
-    assert!(ask(Order::Metrics).contains("podium_gateway_listening{port=\"1003\"} 1\n"));
+    assert!(ask(ControlRequest::Metrics).contains("podium_gateway_listening{port=\"1003\"} 1\n"));
 
     let process = PathBuf::from(format!("/proc/{}", child.id()));
     let root = process.join("root").metadata().expect("its root");
@@ -61,6 +63,6 @@ fn the_process_outlives_who_has_told_it_and_ends_without_a_table() {
     };
     assert!(!serving.is_empty() && serving.iter().all(is_confined), "{threads:?}");
 
-    ask(Order::Serve(Table::default(), Endpoints::new()));
+    ask(ControlRequest::Serve(Table::default(), Endpoints::new()));
     assert!(child.wait().expect("its end").success());
 }

@@ -14,17 +14,17 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-mod shares;
-mod strangers;
+mod quota;
+mod unauthenticated;
 
 use std::net::{IpAddr, Ipv6Addr};
 
-pub use shares::{Share, Shares};
-pub use strangers::{Place, Strangers};
+pub use quota::{Quota, QuotaPermit};
+pub use unauthenticated::{ConnectionSlot, UnauthenticatedPool};
 
 /// How much there is to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct QuotaLimits {
     /// By all together.
     pub all: usize,
     /// By each of them.

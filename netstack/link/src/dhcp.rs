@@ -110,9 +110,9 @@ enum State {
     Stopped,
     Selecting { exchange: Exchange },
     Requesting { exchange: Exchange, server: Ipv4Addr, address: Ipv4Addr },
-    Bound { held: Held },
-    Renewing { held: Held, exchange: Exchange },
-    Rebinding { held: Held, exchange: Exchange },
+    Bound { held: ActiveLease },
+    Renewing { held: ActiveLease, exchange: Exchange },
+    Rebinding { held: ActiveLease, exchange: Exchange },
 }
 
 /// One question, repeated until it is answered.
@@ -126,7 +126,7 @@ struct Exchange {
 
 /// A lease and when it was granted.
 #[derive(Clone, Debug)]
-struct Held {
+struct ActiveLease {
     lease: Lease,
     since: Duration,
 }
@@ -325,7 +325,7 @@ impl Client {
             out.push(Action::Release(old.clone()));
         }
         out.push(Action::Configure(lease.clone()));
-        self.state = State::Bound { held: Held { lease, since: now } };
+        self.state = State::Bound { held: ActiveLease { lease, since: now } };
     }
 
     fn exchange(&mut self, now: Duration) -> Exchange {
@@ -380,7 +380,7 @@ impl Exchange {
     }
 }
 
-impl Held {
+impl ActiveLease {
     fn ours(&self) -> Ipv4Addr {
         match self.lease.address.address {
             std::net::IpAddr::V4(address) => address,

@@ -3,7 +3,7 @@
 //! A socket belongs to the network namespace it was opened in, so a client opened inside a pod's namespace keeps
 //! speaking about that namespace. Changes are idempotent: adding what is there and removing what is not are no errors.
 //! What only networks of several nodes need (tunnels, static neighbours) is in `netlink/overlay.rs`, bonds and VLANs in
-//! `netlink/stacked.rs`, addresses that routers advertise in `netlink/advertised.rs`.
+//! `netlink/bonds_vlans.rs`, addresses that routers advertise in `netlink/slaac.rs`.
 
 use std::io;
 use std::net::IpAddr;
@@ -29,15 +29,15 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 
 use crate::Cidr;
 
-mod advertised;
+mod bonds_vlans;
 mod bridge;
 mod overlay;
-mod proxy;
-mod stacked;
+mod proxy_arp;
+mod slaac;
 
+pub use bonds_vlans::BondMode;
 pub use overlay::{Neighbour, NeighbourTable, Vxlan};
-pub use proxy::OnLink;
-pub use stacked::BondMode;
+pub use proxy_arp::OnLink;
 
 /// The alias of a veth that serves as a native machine's NIC. Such a link has no [`Link::kind`], like hardware.
 pub const NIC_ALIAS: &str = "podium-nic";

@@ -34,7 +34,7 @@ pub enum SntpError {
 
 /// What a server said.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reading {
+pub struct TimeSample {
     /// Since 1970, at the moment when the answer arrived.
     pub time: Duration,
     /// How far from the truth that may be: half of the way there and back, and what the server says of itself.
@@ -43,12 +43,12 @@ pub struct Reading {
 
 /// A question: the packet, and the number that the answer must repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct SntpRequest {
     /// A random number in the place of our time, which the server need not know.
     nonce: u64,
 }
 
-impl Question {
+impl SntpRequest {
     /// A question with a random number.
     pub fn new(nonce: u64) -> Self {
         Self { nonce }
@@ -68,7 +68,7 @@ impl Question {
     ///
     /// # Errors
     /// [`SntpError`]. After [`SntpError::Foreign`] the true answer may still come.
-    pub fn answered(self, packet: &[u8], round_trip: Duration) -> Result<Reading, SntpError> {
+    pub fn answered(self, packet: &[u8], round_trip: Duration) -> Result<TimeSample, SntpError> {
         let [first, stratum, ..] = packet else { return Err(SntpError::Malformed) };
         let number = |at: usize| -> Result<u64, SntpError> {
             let bytes = packet
@@ -95,7 +95,7 @@ impl Question {
         // What the server took to think is no time on the wire.
         let thinking = since_epoch(transmit).saturating_sub(since_epoch(receive)).min(round_trip);
         let way = (round_trip - thinking) / 2;
-        Ok(Reading { time: since_epoch(transmit) + way, error: distance + way })
+        Ok(TimeSample { time: since_epoch(transmit) + way, error: distance + way })
     }
 }
 
@@ -116,7 +116,7 @@ fn since_epoch(timestamp: u64) -> Duration {
 mod tests {
     use super::*;
 
-    fn answer(question: Question, receive: u64, transmit: u64) -> Vec<u8> {
+    fn answer(question: SntpRequest, receive: u64, transmit: u64) -> Vec<u8> {
         let mut packet = question.packet().to_vec();
         packet[0] = 0b00_100_100;
         packet[1] = 2;
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn half_the_round_trip_is_added() {
-        let question = Question::new(7);
+        let question = SntpRequest::new(7);
         let packet = answer(question, ntp(1_700_000_000.0), ntp(1_700_000_000.1));
         let read = question.answered(&packet, Duration::from_millis(300)).expect("a good answer");
         let near = |a: Duration, b| a.abs_diff(Duration::from_millis(b)) < Duration::from_millis(1);
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn the_year_2040_is_understood() {
-        let question = Question::new(7);
+        let question = SntpRequest::new(7);
         let wrapped = (2_208_988_800u64 + 2_220_000_000 - (1 << 32)) << 32;
         let read = question
             .answered(&answer(question, wrapped, wrapped), Duration::ZERO)
@@ -154,14 +154,14 @@ mod tests {
 
     #[test]
     fn a_foreign_answer_is_refused() {
-        let packet = answer(Question::new(7), ntp(1.7e9), ntp(1.7e9));
-        assert_eq!(Question::new(8).answered(&packet, Duration::ZERO), Err(SntpError::Foreign));
+        let packet = answer(SntpRequest::new(7), ntp(1.7e9), ntp(1.7e9));
+        assert_eq!(SntpRequest::new(8).answered(&packet, Duration::ZERO), Err(SntpError::Foreign));
     }
 
     #[test]
     fn a_server_that_cannot_be_right_is_refused() {
         use SntpError::{Malformed, Unsynchronised};
-        let question = Question::new(7);
+        let question = SntpRequest::new(7);
         let good = answer(question, ntp(1.7e9), ntp(1.7e9));
         let changed = |at: usize, byte: u8| {
             let mut packet = good.clone();

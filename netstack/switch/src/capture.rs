@@ -20,7 +20,7 @@ const PCAP_ETHERNET: u32 = 1;
 
 /// A frame that crossed a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Captured {
+pub struct CapturedFrame {
     /// When it left the switch.
     pub at: SystemTime,
     /// The port that it came in by.
@@ -32,20 +32,20 @@ pub struct Captured {
 }
 
 #[derive(Debug, Default)]
-struct Recorded {
-    frames: Vec<Captured>,
+struct CaptureBuffer {
+    frames: Vec<CapturedFrame>,
     bytes: usize,
     missed: u64,
 }
 
 /// What has been captured so far. Dropping it ends the capture.
 #[derive(Debug)]
-pub struct Capture(Arc<Mutex<Recorded>>);
+pub struct Capture(Arc<Mutex<CaptureBuffer>>);
 
 impl Capture {
     /// The frames so far, in the order in which they left the switch.
     #[must_use]
-    pub fn frames(&self) -> Vec<Captured> {
+    pub fn frames(&self) -> Vec<CapturedFrame> {
         lock(&self.0).frames.clone()
     }
 
@@ -57,8 +57,9 @@ impl Capture {
 
     /// The frames in which `marker` stands in clear.
     #[must_use]
-    pub fn with(&self, marker: &[u8]) -> Vec<Captured> {
-        let holds = |it: &&Captured| it.frame.windows(marker.len().max(1)).any(|it| it == marker);
+    pub fn with(&self, marker: &[u8]) -> Vec<CapturedFrame> {
+        let holds =
+            |it: &&CapturedFrame| it.frame.windows(marker.len().max(1)).any(|it| it == marker);
         lock(&self.0).frames.iter().filter(holds).cloned().collect()
     }
 
@@ -93,13 +94,13 @@ impl Capture {
 pub(crate) struct Recorder {
     between: BTreeSet<PortId>,
     started: SystemTime,
-    recorded: Arc<Mutex<Recorded>>,
+    recorded: Arc<Mutex<CaptureBuffer>>,
 }
 
 impl Recorder {
     /// Records what passes between two of `between`; times count from `started`.
     pub(crate) fn new(between: BTreeSet<PortId>, started: SystemTime) -> (Self, Capture) {
-        let recorded = Arc::new(Mutex::new(Recorded::default()));
+        let recorded = Arc::new(Mutex::new(CaptureBuffer::default()));
         let capture = Capture(Arc::clone(&recorded));
         (Self { between, started, recorded }, capture)
     }
@@ -119,7 +120,7 @@ impl Recorder {
             return;
         }
         recorded.bytes += delivery.frame.len();
-        recorded.frames.push(Captured {
+        recorded.frames.push(CapturedFrame {
             at: self.started + now,
             from: delivery.from,
             to: delivery.to,
@@ -129,7 +130,7 @@ impl Recorder {
 }
 
 /// Whoever panicked while it looked has changed nothing.
-fn lock(recorded: &Mutex<Recorded>) -> MutexGuard<'_, Recorded> {
+fn lock(recorded: &Mutex<CaptureBuffer>) -> MutexGuard<'_, CaptureBuffer> {
     recorded.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

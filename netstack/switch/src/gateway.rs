@@ -14,13 +14,13 @@ use smoltcp::socket::{tcp, udp};
 use smoltcp::time::Instant;
 use smoltcp::wire::{EthernetAddress, IpAddress, IpCidr, IpEndpoint, IpListenEndpoint};
 
+use crate::dns::{self, Answer};
 use crate::flow::Flow;
-use crate::gateway::wire::Wire;
-use crate::names::{self, Answer};
+use crate::gateway::device::QueueDevice;
 use crate::outbound::Relay;
 use crate::{MacAddress, OutsidePort, SwitchConfig, dhcp, router, sntp};
 
-pub(crate) mod wire;
+pub(crate) mod device;
 
 /// Bytes in flight per connection and direction: enough for an emulated guest, small enough for hundreds of connections.
 const TCP_BUFFER_BYTES: usize = 128 * 1024;
@@ -51,7 +51,7 @@ pub(crate) struct Interest<'a> {
 }
 
 #[derive(Debug)]
-struct Outside {
+struct OutsideListener {
     port: OutsidePort,
     listening: Vec<SocketHandle>,
 }
@@ -66,7 +66,7 @@ struct Forward {
 
 /// A host's connection that has not found its VM yet.
 #[derive(Debug)]
-struct Dial {
+struct PendingConnection {
     handle: SocketHandle,
     host: TcpStream,
     /// Index of its [`Forward`].
@@ -80,7 +80,7 @@ struct Dial {
 pub(crate) struct Gateway {
     interface: Interface,
     sockets: SocketSet<'static>,
-    wire: Wire,
+    wire: QueueDevice,
     dhcp: dhcp::Server,
     dhcp_socket: SocketHandle,
     names: Vec<(String, Ipv4Addr)>,
@@ -92,9 +92,9 @@ pub(crate) struct Gateway {
     skews_milliseconds: BTreeMap<MacAddress, i64>,
     answers_names: bool,
     relay: Option<Relay>,
-    outside: Vec<Outside>,
+    outside: Vec<OutsideListener>,
     forwards: Vec<Forward>,
-    dials: Vec<Dial>,
+    dials: Vec<PendingConnection>,
     flows: Vec<Flow>,
     /// Sockets that are done with; each is kept for the one poll that sends its last segment or reset.
     over: Vec<SocketHandle>,
@@ -103,7 +103,7 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     pub(crate) fn new(config: &SwitchConfig) -> Self {
-        let mut wire = Wire::default();
+        let mut wire = QueueDevice::default();
         let mut settings = Config::new(CARD.into());
         settings.random_seed = config.seed;
         let mut interface = Interface::new(settings, &mut wire, Instant::ZERO);
@@ -132,8 +132,10 @@ impl Gateway {
             .collect();
         // VMs that were thawed have connections with a gateway of before; new ones shall not look like those.
         let [first, second, ..] = config.seed.to_le_bytes();
-        let outside =
-            config.outside.iter().map(|port| Outside { port: *port, listening: Vec::new() });
+        let outside = config
+            .outside
+            .iter()
+            .map(|port| OutsideListener { port: *port, listening: Vec::new() });
         Self {
             interface,
             outside: outside.collect(),
@@ -204,7 +206,7 @@ impl Gateway {
             return;
         }
         if let Some(own) = self.interface.ipv4_addr() {
-            wire::heed_gratuitous_arp(&mut frame, own);
+            device::heed_gratuitous_arp(&mut frame, own);
         }
         self.wire.arriving.push_back(frame);
     }
@@ -288,10 +290,10 @@ impl Gateway {
             if !self.answers_names {
                 continue;
             }
-            let reply = match names::answer(query, &self.names) {
+            let reply = match dns::answer(query, &self.names) {
                 Answer::Reply(reply) => Some(reply),
                 Answer::Nothing => None,
-                Answer::Elsewhere => names::refuse(query),
+                Answer::Elsewhere => dns::refuse(query),
             };
             if let Some(reply) = reply {
                 let _ = socket.send_slice(&reply, from.endpoint);
@@ -368,7 +370,15 @@ impl Gateway {
             let alone = self.forwards.get(forward).is_some_and(|it| it.guests.len() == 1);
             let patience = if alone { LONE_PATIENCE } else { DIAL_PATIENCE };
             let (others, since) = (guests, now);
-            self.dials.push(Dial { handle, host, forward, guest, others, since, patience });
+            self.dials.push(PendingConnection {
+                handle,
+                host,
+                forward,
+                guest,
+                others,
+                since,
+                patience,
+            });
         }
     }
 

@@ -14,17 +14,17 @@
 
 pub mod capture;
 mod dhcp;
+mod dns;
 pub mod fabric;
 mod flow;
 pub mod gateway;
-mod names;
 mod outbound;
 mod port;
 pub mod router;
 mod run;
 mod sntp;
 
-pub use capture::{Capture, Captured};
+pub use capture::{Capture, CapturedFrame};
 pub use dhcp::Lease;
 pub use fabric::{LinkCondition, PortId};
 pub use outbound::{HOST_ADDRESS, Outbound, is_metadata};

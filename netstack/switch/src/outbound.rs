@@ -12,8 +12,8 @@ use smoltcp::time::Instant;
 use smoltcp::wire::{Icmpv4DstUnreachable, IpProtocol};
 
 use crate::SwitchConfig;
+use crate::dns::{self, Answer};
 use crate::gateway::Interest;
-use crate::names::{self, Answer};
 
 mod packet;
 mod policy;
@@ -131,7 +131,7 @@ impl Relay {
     }
 
     fn receive_query(&mut self, now: Instant, packet: Packet) -> bool {
-        if names::answer(packet.udp_payload(), &self.names) != Answer::Elsewhere {
+        if dns::answer(packet.udp_payload(), &self.names) != Answer::Elsewhere {
             return false;
         }
         // An overloaded resolver drops the query, and the client retries.

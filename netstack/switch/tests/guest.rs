@@ -20,23 +20,23 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 10);
 const REMOTE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(203, 0, 113, 7), 443);
 const DEADLINE: Duration = Duration::from_secs(60);
 
-struct Card(UnixDatagram, std::path::PathBuf);
-struct Arrived(Vec<u8>);
-struct Leaving<'a>(&'a Card);
+struct Nic(UnixDatagram, std::path::PathBuf);
+struct RxFrame(Vec<u8>);
+struct TxFrame<'a>(&'a Nic);
 
-impl Device for Card {
-    type RxToken<'a> = Arrived;
-    type TxToken<'a> = Leaving<'a>;
+impl Device for Nic {
+    type RxToken<'a> = RxFrame;
+    type TxToken<'a> = TxFrame<'a>;
 
-    fn receive(&mut self, _: Instant) -> Option<(Arrived, Leaving<'_>)> {
+    fn receive(&mut self, _: Instant) -> Option<(RxFrame, TxFrame<'_>)> {
         let mut frame = vec![0; 2048];
         let length = self.0.recv(&mut frame).ok()?;
         frame.truncate(length);
-        Some((Arrived(frame), Leaving(self)))
+        Some((RxFrame(frame), TxFrame(self)))
     }
 
-    fn transmit(&mut self, _: Instant) -> Option<Leaving<'_>> {
-        Some(Leaving(self))
+    fn transmit(&mut self, _: Instant) -> Option<TxFrame<'_>> {
+        Some(TxFrame(self))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -47,13 +47,13 @@ impl Device for Card {
     }
 }
 
-impl RxToken for Arrived {
+impl RxToken for RxFrame {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, read: F) -> R {
         read(&self.0)
     }
 }
 
-impl TxToken for Leaving<'_> {
+impl TxToken for TxFrame<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
         let mut frame = vec![0; length];
         let result = write(&mut frame);
@@ -72,7 +72,7 @@ impl TxToken for Leaving<'_> {
 /// A VM with a DHCP client, on the first port of its own switch.
 struct Guest {
     switch: Switch,
-    card: Card,
+    card: Nic,
     interface: Interface,
     sockets: SocketSet<'static>,
     dhcp: SocketHandle,
@@ -104,7 +104,7 @@ impl Guest {
         };
         let socket = UnixDatagram::bind(&port.guest_path).expect("bind the card");
         socket.set_nonblocking(true).expect("a non-blocking card");
-        let mut card = Card(socket, port.switch_path.clone());
+        let mut card = Nic(socket, port.switch_path.clone());
         let switch = Switch::start(&SwitchConfig {
             gateway: GATEWAY,
             ports: vec![port],

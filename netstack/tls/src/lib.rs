@@ -8,10 +8,10 @@ mod trust;
 
 pub use proxy::Proxy;
 pub use reqwest::Url;
-pub use trust::{NoCertificate, Trust};
+pub use trust::{NoCertificate, TrustStore};
 
 /// Starts an HTTP client with these settings. The caller adds timeouts and a redirect policy.
-pub fn http_client(trust: Trust, proxy: &Proxy) -> reqwest::ClientBuilder {
+pub fn http_client(trust: TrustStore, proxy: &Proxy) -> reqwest::ClientBuilder {
     reqwest::Client::builder()
         .tls_backend_preconfigured(trust.client_config())
         .proxy(proxy.for_reqwest())

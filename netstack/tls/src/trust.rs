@@ -23,7 +23,7 @@ use rustls::{
 
 /// The server certificates that a client accepts. The default accepts none.
 #[derive(Clone, Debug, Default)]
-pub struct Trust {
+pub struct TrustStore {
     certificates: Vec<CertificateDer<'static>>,
     skip_verify: bool,
 }
@@ -33,7 +33,7 @@ pub struct Trust {
 #[error("the CA bundle contains no PEM certificate")]
 pub struct NoCertificate;
 
-impl Trust {
+impl TrustStore {
     /// The operating system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read on each call, so that an idle node
     /// does not keep them in memory.
     #[must_use]
@@ -86,7 +86,7 @@ impl Trust {
 /// would reject the X.509 v1 certificates that `openssl x509 -req` produces.
 #[derive(Debug)]
 struct Verifier {
-    trust: Trust,
+    trust: TrustStore,
     algorithms: WebPkiSupportedAlgorithms,
 }
 

@@ -69,7 +69,8 @@ fn firmware(bytes: &[u8]) {
 fn router(bytes: &[u8]) {
     let mut session = seeds::session();
     if session.hear(bytes, Duration::ZERO).is_ok() {
-        let routes = [([192, 0, 2, 7].into(), podium_announce::bgp::Path::default())].into();
+        let routes =
+            [([192, 0, 2, 7].into(), podium_announce::bgp::PathAttributes::default())].into();
         let _ = (session.advance(&routes, Duration::from_secs(2)), session.next_wake());
     }
 }
@@ -96,7 +97,7 @@ fn lease(bytes: &[u8]) {
 /// An answer to the question of which it has the number.
 fn time(bytes: &[u8]) {
     let Some(number) = bytes.get(24..32).and_then(|bytes| bytes.try_into().ok()) else { return };
-    let question = podium_link::sntp::Question::new(u64::from_be_bytes(number));
+    let question = podium_link::sntp::SntpRequest::new(u64::from_be_bytes(number));
     let _ = question.answered(bytes, Duration::from_millis(10));
 }
 
@@ -117,7 +118,7 @@ fn os_image(bytes: &[u8]) {
 
 /// What a `node` that was taken over says to process 1.
 fn request(bytes: &[u8]) {
-    let mut inbox = protocol::frame::Inbox::default();
+    let mut inbox = protocol::frame::FrameBuffer::default();
     inbox.push(bytes);
     while let Ok(Some(_)) = inbox.next::<protocol::Request>() {}
 }

@@ -10,12 +10,12 @@ use crate::tools::Tool;
 
 /// A command that has said where it listens. Dropping it ends it.
 #[derive(Debug)]
-pub struct Listening {
+pub struct ListeningCommand {
     child: Child,
     said: String,
 }
 
-impl Listening {
+impl ListeningCommand {
     /// `kubectl port-forward` from some port of this machine.
     ///
     /// # Errors
@@ -58,7 +58,7 @@ impl Listening {
     }
 }
 
-impl Drop for Listening {
+impl Drop for ListeningCommand {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

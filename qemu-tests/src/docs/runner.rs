@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use podium_local_cluster::process::Child;
-use podium_tidy::markdown::Page;
+use podium_tidy::markdown::DocPage;
 use podium_tidy::steps::{self, Step};
 
 use crate::scenario::PATIENCE;
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Where commands are typed.
 #[derive(Debug)]
-pub struct Reader {
+pub struct DocRunner {
     /// The folder that he is in.
     pub folder: PathBuf,
     /// What is in his environment at the top of each page, beside this process's.
@@ -30,12 +30,16 @@ pub struct Reader {
     pub patience: Duration,
 }
 
-impl Reader {
+impl DocRunner {
     /// Runs the blocks of a page that are to be run, and tells each command that has kept its promise, with the time that it took.
     ///
     /// # Errors
     /// The first that has not, with what it printed.
-    pub fn follow(&self, page: &Page, mut tell: impl FnMut(&Step, Duration)) -> anyhow::Result<()> {
+    pub fn follow(
+        &self,
+        page: &DocPage,
+        mut tell: impl FnMut(&Step, Duration),
+    ) -> anyhow::Result<()> {
         let notes = tempfile::tempdir()?;
         let (exported, printed) = (notes.path().join("exported"), notes.path().join("printed"));
         File::create(&exported)?;
@@ -58,7 +62,7 @@ impl Reader {
 
 /// One page's.
 struct Shell<'a> {
-    reader: &'a Reader,
+    reader: &'a DocRunner,
     /// What one command leaves to the next.
     exported: PathBuf,
     /// What the last one printed. It is no pipe, which a process that stays would keep open.
@@ -114,9 +118,9 @@ mod tests {
     fn follow(block: &str, patience: Duration) -> (usize, Option<String>) {
         let folder = tempfile::tempdir().expect("a folder");
         let environment = vec![("GIVEN", "given".into())];
-        let reader = Reader { folder: folder.path().to_owned(), environment, patience };
+        let reader = DocRunner { folder: folder.path().to_owned(), environment, patience };
         let marked = "```sh\n# Not run by a test: it fails.\nfalse\n```\n";
-        let page = Page::read(Path::new("a.md"), &format!("{marked}```sh\n{block}\n```\n"));
+        let page = DocPage::read(Path::new("a.md"), &format!("{marked}```sh\n{block}\n```\n"));
         let mut kept = 0;
         let followed = reader.follow(&page, |_, _| kept += 1);
         (kept, followed.err().map(|error| format!("{error:#}")))

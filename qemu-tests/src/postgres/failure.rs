@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use anyhow::ensure;
-use podium_local_cluster::links::{End, LinkFault, machine_name};
-use podium_local_cluster::write_cache::Chance;
+use podium_local_cluster::links::{LinkEnd, LinkFault, machine_name};
+use podium_local_cluster::write_cache::Rng;
 
 use super::protocol::Connection;
 use super::{CLAIM, Database};
@@ -13,7 +13,7 @@ use crate::suite;
 
 /// What happens to the machine of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum MachineFault {
     /// It reaches no other machine. The writer still reaches it.
     Cable,
     /// Its processors stop, and go on when another has taken over.
@@ -30,16 +30,16 @@ impl Database {
     ///
     /// # Errors
     /// The database does not come back, has lost rows, or is there twice.
-    pub fn lose(&self, rig: &mut Rig, loss: Loss, chance: &mut Chance) -> anyhow::Result<u16> {
+    pub fn lose(&self, rig: &mut Rig, loss: MachineFault, chance: &mut Rng) -> anyhow::Result<u16> {
         let copies = rig.wait_for_copies(CLAIM)?.in_sync;
         let lost = self.serving(rig)?;
-        let alone = LinkFault::Partition(vec![vec![End::Machine(lost)]]);
+        let alone = LinkFault::Partition(vec![vec![LinkEnd::Machine(lost)]]);
         let began = Instant::now();
         match loss {
-            Loss::Cable => rig.cluster.change_links(&alone)?,
-            Loss::Pause => rig.cluster.machine(lost).pause()?,
-            Loss::Power => self.cut_power(rig, &[lost], chance)?,
-            Loss::AllCopies => {
+            MachineFault::Cable => rig.cluster.change_links(&alone)?,
+            MachineFault::Pause => rig.cluster.machine(lost).pause()?,
+            MachineFault::Power => self.cut_power(rig, &[lost], chance)?,
+            MachineFault::AllCopies => {
                 self.cut_power(rig, &copies, chance)?;
                 rig.cluster.power_on()?;
             }
@@ -47,14 +47,15 @@ impl Database {
         let since = Instant::now();
         let first = rig.until("another database to acknowledge", |_| {
             let told = self.writer.acknowledged_since(since);
-            let first = told.into_iter().find(|it| it.machine != lost || loss == Loss::AllCopies);
+            let first =
+                told.into_iter().find(|it| it.machine != lost || loss == MachineFault::AllCopies);
             ensure!(first.is_some(), "the machines say {:?}", self.writer.complaints());
             Ok(first)
         })?;
         let (from, to) = (machine_name(lost), machine_name(first.machine));
         let what = format!("{loss:?} of {from}: {to} acknowledges");
         suite::print_span(rig, &what, first.answered - began);
-        if loss == Loss::Cable {
+        if loss == MachineFault::Cable {
             let old = Connection::open(self.writer.way_to(lost)).and_then(Connection::sign_in);
             ensure!(old.is_err(), "the database on {from} still lets clients in");
         }
@@ -66,11 +67,11 @@ impl Database {
     ///
     /// # Errors
     /// It does not come back, its copy does not catch up, or rows are missing.
-    pub fn mend(&self, rig: &mut Rig, loss: Loss, lost: u16) -> anyhow::Result<()> {
+    pub fn mend(&self, rig: &mut Rig, loss: MachineFault, lost: u16) -> anyhow::Result<()> {
         match loss {
-            Loss::Cable => rig.cluster.change_links(&LinkFault::Heal(None))?,
-            Loss::Pause => rig.cluster.machine(lost).resume()?,
-            Loss::Power | Loss::AllCopies => rig.cluster.power_on()?,
+            MachineFault::Cable => rig.cluster.change_links(&LinkFault::Heal(None))?,
+            MachineFault::Pause => rig.cluster.machine(lost).resume()?,
+            MachineFault::Power | MachineFault::AllCopies => rig.cluster.power_on()?,
         }
         rig.wait_for_open_nodes()?;
         if self.settle(rig)? != lost {
@@ -87,7 +88,7 @@ impl Database {
         &self,
         rig: &mut Rig,
         machines: &[u16],
-        chance: &mut Chance,
+        chance: &mut Rng,
     ) -> anyhow::Result<()> {
         rig.cut_power_amid_writes(machines, chance)?;
         machines.iter().for_each(|it| self.hang_up(*it));

@@ -16,7 +16,7 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// A transaction that a server has said to be committed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Acknowledged {
+pub(super) struct AcknowledgedWrite {
     pub(super) number: u64,
     pub(super) machine: u16,
     sent: Instant,
@@ -30,19 +30,19 @@ pub(super) struct Writer {
 }
 
 #[derive(Clone, Default)]
-struct Shared(Arc<Mutex<Ledger>>);
+struct Shared(Arc<Mutex<WriteHistory>>);
 
 #[derive(Default)]
-struct Ledger {
+struct WriteHistory {
     numbers: u64,
-    acknowledged: Vec<Acknowledged>,
+    acknowledged: Vec<AcknowledgedWrite>,
     /// By machine.
-    lines: Vec<Line>,
+    lines: Vec<WriterConnection>,
     is_over: bool,
 }
 
 #[derive(Default)]
-struct Line {
+struct WriterConnection {
     stream: Option<TcpStream>,
     /// Why the last connection has ended.
     complaint: String,
@@ -54,12 +54,12 @@ impl Writer {
         let ledger = Shared::default();
         // Row numbers must not collide with those of an earlier run on the same disks.
         ledger.lock().numbers = jiff::Timestamp::now().as_microsecond().unsigned_abs();
-        ledger.lock().lines.resize_with(ways.len(), Line::default);
+        ledger.lock().lines.resize_with(ways.len(), WriterConnection::default);
         for (machine, way) in (0..).zip(ways.clone()) {
             let ledger = ledger.clone();
             std::thread::spawn(move || {
                 while let Err(error) = ledger.write(machine, way) {
-                    let line = Line { stream: None, complaint: format!("{error:#}") };
+                    let line = WriterConnection { stream: None, complaint: format!("{error:#}") };
                     ledger.lock().lines[usize::from(machine)] = line;
                     std::thread::park_timeout(RETRY);
                 }
@@ -72,12 +72,12 @@ impl Writer {
         self.ways[usize::from(machine)]
     }
 
-    pub(super) fn acknowledged(&self) -> Vec<Acknowledged> {
+    pub(super) fn acknowledged(&self) -> Vec<AcknowledgedWrite> {
         self.ledger.lock().acknowledged.clone()
     }
 
     /// Those that were sent after this moment.
-    pub(super) fn acknowledged_since(&self, since: Instant) -> Vec<Acknowledged> {
+    pub(super) fn acknowledged_since(&self, since: Instant) -> Vec<AcknowledgedWrite> {
         self.ledger.lock().acknowledged.iter().filter(|it| it.sent > since).copied().collect()
     }
 
@@ -101,7 +101,7 @@ impl Drop for Writer {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Ledger> {
+    fn lock(&self) -> MutexGuard<'_, WriteHistory> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -118,7 +118,7 @@ impl Shared {
             connection
                 .query(&format!("insert into entries values ({number}, repeat('x', 500))"))?;
             let answered = Instant::now();
-            self.lock().acknowledged.push(Acknowledged { number, machine, sent, answered });
+            self.lock().acknowledged.push(AcknowledgedWrite { number, machine, sent, answered });
             std::thread::park_timeout(REST_MAX.min((answered - sent) * REST));
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use podium_client::https::{self, Answer, Https};
+use podium_client::https::{self, HttpResponse, HttpsClient};
 use serde_json::Value;
 
 /// What became of a request that was not answered.
@@ -24,14 +24,14 @@ impl Failure {
 
 /// A server, and a connection to it as long as it lasts.
 pub(super) struct Session {
-    server: Https,
+    server: HttpsClient,
     limit: Duration,
     connection: Option<https::Session>,
 }
 
 impl Session {
     /// A session with `server`, which has `limit` to go on with each answer.
-    pub(super) fn new(server: Https, limit: Duration) -> Self {
+    pub(super) fn new(server: HttpsClient, limit: Duration) -> Self {
         Self { server, limit, connection: None }
     }
 
@@ -44,7 +44,7 @@ impl Session {
         method: &str,
         path: &str,
         body: &Value,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.server.session_within(self.limit).map_err(Failure::NotSent)?,

@@ -62,7 +62,7 @@ spec:
 ";
 
 /// See the module.
-pub struct Visitor(BufReader<StreamOwned<ClientConnection, TcpStream>>);
+pub struct GatewayClient(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 
 impl Rig {
     /// Gives the [`SHOP`] a new certificate.
@@ -96,7 +96,7 @@ impl Rig {
         &mut self,
         machine: u16,
         shown: &CertificateDer<'static>,
-    ) -> anyhow::Result<Visitor> {
+    ) -> anyhow::Result<GatewayClient> {
         let outside = self.way_to(machine, 443)?;
         let mut roots = RootCertStore::empty();
         roots.add(shown.clone())?;
@@ -108,13 +108,13 @@ impl Rig {
             let stream = TcpStream::connect(outside)?;
             stream.set_read_timeout(Some(PATIENCE))?;
             let tls = ClientConnection::new(config.clone(), HOST.try_into()?)?;
-            let mut visitor = Visitor(BufReader::new(StreamOwned::new(tls, stream)));
+            let mut visitor = GatewayClient(BufReader::new(StreamOwned::new(tls, stream)));
             visitor.ask().map(|_| Some(visitor))
         })
     }
 }
 
-impl Visitor {
+impl GatewayClient {
     /// What the shop says.
     ///
     /// # Errors

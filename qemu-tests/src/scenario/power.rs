@@ -1,7 +1,7 @@
 //! Power cuts that meet a disk at the worst moment.
 
 use podium_local_cluster::links::machine_name;
-use podium_local_cluster::write_cache::Chance;
+use podium_local_cluster::write_cache::Rng;
 
 use super::Rig;
 
@@ -14,7 +14,7 @@ impl Rig {
     pub fn cut_power_amid_writes(
         &mut self,
         machines: &[u16],
-        chance: &mut Chance,
+        chance: &mut Rng,
     ) -> anyhow::Result<()> {
         self.until("a write that is not flushed", |rig| {
             rig.halt(machines, true)?;

@@ -8,7 +8,7 @@ use super::{Rig, podium};
 
 /// One volume.
 #[derive(Clone, Debug)]
-pub struct Replicated {
+pub struct ReplicaStatus {
     /// The machines whose copies have all that was acknowledged.
     pub in_sync: Vec<u16>,
     /// Those whose copies are catching up.
@@ -17,7 +17,7 @@ pub struct Replicated {
     pub told: Value,
 }
 
-impl Replicated {
+impl ReplicaStatus {
     /// How many bytes its copies are told to lack; all, while that is not known, and none only if it is whole.
     fn lacks(&self) -> u64 {
         let behind = || items(&self.told["copies"]).filter(|it| it["state"] != "InSync");
@@ -50,8 +50,8 @@ impl Rig {
         &mut self,
         claim: &str,
         what: &str,
-        holds: impl Fn(&Replicated) -> bool,
-    ) -> anyhow::Result<Replicated> {
+        holds: impl Fn(&ReplicaStatus) -> bool,
+    ) -> anyhow::Result<ReplicaStatus> {
         let claim = format!("default/{claim}");
         self.until(what, |rig| {
             let all: Value = serde_json::from_str(&rig.podium_volumes(&["--output", "json"])?)?;
@@ -62,7 +62,7 @@ impl Rig {
                 copies.map(|it| parse_machine(it["node"].as_str().unwrap_or_default())).collect()
             };
             let (in_sync, syncing) = (machines("InSync")?, machines("Syncing")?);
-            let volume = Replicated { in_sync, syncing, told: told.clone() };
+            let volume = ReplicaStatus { in_sync, syncing, told: told.clone() };
             ensure!(holds(&volume), "{told}");
             Ok(Some(volume))
         })
@@ -72,7 +72,7 @@ impl Rig {
     ///
     /// # Errors
     /// For [`super::PATIENCE`] no copy gets on. How long all of it takes is the host's matter.
-    pub fn wait_for_copies(&mut self, claim: &str) -> anyhow::Result<Replicated> {
+    pub fn wait_for_copies(&mut self, claim: &str) -> anyhow::Result<ReplicaStatus> {
         let mut least = u64::MAX;
         loop {
             let what = format!("the copies, which have lacked {least} bytes at best, to get on");

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use podium_client::https::Answer;
-use podium_init::recovery::{LOST_PARAMETER, PATH, Survey};
+use podium_client::https::HttpResponse;
+use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ impl Rig {
     ///
     /// # Errors
     /// The machine does not answer.
-    pub fn create(&mut self, machine: u16, name: &str) -> anyhow::Result<Answer> {
+    pub fn create(&mut self, machine: u16, name: &str) -> anyhow::Result<HttpResponse> {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
         self.cluster.api_of(machine)?.session_within(ANSWER)?.request("POST", MAPS, &map)
     }
@@ -101,7 +101,7 @@ impl Rig {
         let (survivor, survey) = self.until("a machine that may go on", |rig| {
             for machine in left {
                 let survey = rig.cluster.api_of(*machine)?.get(PATH)?.json()?;
-                let survey: Survey = serde_json::from_value(survey)?;
+                let survey: QuorumReport = serde_json::from_value(survey)?;
                 if survey.obstacle().is_none() {
                     return Ok(Some((*machine, survey)));
                 }

@@ -88,7 +88,7 @@ fn a_machine_of_256_mib_is_enough() -> anyhow::Result<()> {
 }
 
 /// Other people's disks, by what is on them.
-struct Foreign {
+struct ForeignDisks {
     folder: tempfile::TempDir,
     sums: BTreeMap<PathBuf, Vec<u8>>,
 }
@@ -96,7 +96,7 @@ struct Foreign {
 /// Large enough for STATE, were it blank.
 const FOREIGN_BYTES: u64 = 520 << 20;
 
-impl Foreign {
+impl ForeignDisks {
     /// A file system, a partition table, an encrypted volume, and a disk whose only mark is in its last sector.
     fn make() -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
@@ -253,7 +253,7 @@ fn refuses(cluster: &mut Cluster, reason: &str) -> anyhow::Result<()> {
 
 #[test]
 fn the_only_disk_is_left_alone_if_it_holds_foreign_data() -> anyhow::Result<()> {
-    let foreign = Foreign::make()?;
+    let foreign = ForeignDisks::make()?;
     let mut cluster = Cluster::prepare(&blank("vm-boot-only")?)?;
     let own = cluster.machine(0).disk();
     let data = |what| {

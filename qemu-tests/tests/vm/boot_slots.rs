@@ -7,18 +7,18 @@ use std::fs::File;
 use std::ops::Range;
 
 use anyhow::Context as _;
-use podium_image::derive::{Change, Damage};
-use podium_init::slots::Tries;
+use podium_image::derive::{Change, Corruption};
+use podium_init::slots::BootCounter;
 use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_local_cluster::disk::copy_sparse;
-use podium_local_cluster::write_cache::Chance;
+use podium_local_cluster::write_cache::Rng;
 use podium_local_cluster::write_log::WriteLog;
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{BOOT_LIMIT, Rig, blank, image, wait_console};
-use podium_qemu_tests::versions::{Next, Original};
+use podium_qemu_tests::versions::{BaseImage, NextVersion};
 
 /// Counting to three takes an emulated machine minutes. That it is done is shown in `podium_init::slots`, and by `make campaign ONLY=faults`.
-const ONE_TRY: Tries = Tries { left: 1, done: 0 };
+const ONE_TRY: BootCounter = BootCounter { left: 1, done: 0 };
 /// Each is a boot. `make campaign ONLY=upgrade-cuts` tries all there are.
 const CUTS: usize = 2;
 
@@ -26,8 +26,8 @@ fn options(name: &str) -> anyhow::Result<ClusterOptions> {
     Ok(ClusterOptions { firmware: Firmware::Uefi, registry: false, ..blank(name)? })
 }
 
-fn original() -> anyhow::Result<Original> {
-    Original::read(&OsImage::open(&image()?)?)
+fn original() -> anyhow::Result<BaseImage> {
+    BaseImage::read(&OsImage::open(&image()?)?)
 }
 
 /// A machine with a good version, on which a bad one is tried first. `cut`: how much of it gets to the disk.
@@ -59,7 +59,7 @@ fn a_version_whose_kernel_panics_is_left_after_its_tries() -> anyhow::Result<()>
 fn a_version_whose_initramfs_does_not_unpack_is_left_after_its_tries() -> anyhow::Result<()> {
     let change = Change {
         command_line: "panic=1".to_owned(),
-        damage: Some(Damage::Initramfs),
+        damage: Some(Corruption::Initramfs),
         ..Change::default()
     };
     falls_back("vm-slots-initramfs", change, |all| all, "tried once")
@@ -75,7 +75,7 @@ fn an_image_that_is_cut_off_is_passed_by() -> anyhow::Result<()> {
 fn the_next_version_keeps_what_the_first_has_written(
     rig: &mut Rig,
 ) -> anyhow::Result<Range<usize>> {
-    let (first, next) = (original()?.version, Next::after(&OsImage::open(&image()?)?)?);
+    let (first, next) = (original()?.version, NextVersion::after(&OsImage::open(&image()?)?)?);
     wait_console(&mut rig.cluster, &format!("{first} is on trial"))?;
     rig.wait_blessed(&first.to_string())?;
     rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: of-the-first}}")?;
@@ -109,7 +109,7 @@ fn a_power_cut_on_the_way_loses_nothing(rig: &mut Rig, writes: Range<usize>) -> 
         ["before.raw", "writes.log"].map(|it| rig.cluster.layout().cluster().join(it));
     rig.cluster.machine(0).take_writes(&before, &log)?;
     let (log, disk) = (WriteLog::open(&log)?, rig.cluster.machine(0).disk());
-    let mut chance = Chance::new(rig.cluster.seed());
+    let mut chance = Rng::new(rig.cluster.seed());
     for _ in 0..CUTS {
         let point = writes.start + usize::try_from(chance.below(writes.len() as u64))?;
         println!("the power is cut after write {point} of {writes:?}");

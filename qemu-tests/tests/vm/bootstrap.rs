@@ -13,7 +13,7 @@ use anyhow::ensure;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::cluster::{Application, machine_address};
 use podium_local_cluster::fault::Fault;
-use podium_local_cluster::links::{End, LinkFault, Path, machine_name};
+use podium_local_cluster::links::{LinkEnd, LinkFault, Path, machine_name};
 use podium_qemu_tests::scenario::{Rig, Scenario, http_get, native_options, project};
 
 /// Long enough for machines that could form a cluster, wrongly, to have done so: a right one takes them a few seconds.
@@ -29,7 +29,7 @@ fn names(machines: &[u16]) -> BTreeSet<String> {
 }
 
 fn between(from: u16, to: u16) -> Path {
-    Path { from: End::Machine(from), to: Some(End::Machine(to)), one_way: false }
+    Path { from: LinkEnd::Machine(from), to: Some(LinkEnd::Machine(to)), one_way: false }
 }
 
 /// No machine serves an API, for a while: there is no cluster.
@@ -152,7 +152,7 @@ fn another_token_is_refused_and_named_on_both_sides(rig: &mut Rig) -> anyhow::Re
 }
 
 fn a_split_forms_nothing(rig: &mut Rig) -> anyhow::Result<()> {
-    let alone = vec![vec![End::Machine(2)]];
+    let alone = vec![vec![LinkEnd::Machine(2)]];
     rig.cluster.change_links(&LinkFault::Partition(alone))?;
     rig.wait_for_line(0, &["2 of 3", "waiting for 1 more"])?;
     nobody_serves(rig, &ALL)
@@ -181,7 +181,7 @@ fn a_proposer_that_dies_half_way_finishes_when_it_is_back(rig: &mut Rig) -> anyh
 
 fn a_split_that_heals_leaves_one_cluster(rig: &mut Rig) -> anyhow::Result<()> {
     let before = rig.cluster.authority_of(0)?;
-    let halves = vec![vec![End::Machine(0)], vec![End::Machine(1), End::Machine(2)]];
+    let halves = vec![vec![LinkEnd::Machine(0)], vec![LinkEnd::Machine(1), LinkEnd::Machine(2)]];
     rig.cluster.change_links(&LinkFault::Partition(halves))?;
     rig.wait_for_line(0, &["waiting for quorum", "missing"])?;
     rig.cluster.change_links(&LinkFault::Heal(None))?;

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use anyhow::ensure;
 use podium_local_cluster::cluster::port_forward::PortForward;
 use podium_local_cluster::links::machine_name;
-use podium_qemu_tests::client_compat::{self, Client, HELM, KUBECTL, Listening, Table};
+use podium_qemu_tests::client_compat::{self, Client, HELM, KUBECTL, ListeningCommand, Table};
 use podium_qemu_tests::scenario::{
     CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, http_get, native_options,
 };
@@ -41,12 +41,13 @@ fn a_chart_by_both_helms(rig: &mut Rig) -> anyhow::Result<()> {
 
 /// `kubectl proxy` listens where it is told, and lets clients in that know no certificates.
 fn a_proxy_leads_to_the_api(rig: &mut Rig) -> anyhow::Result<()> {
-    let proxy = Listening::proxy(&rig.kubectl, "--port=0")?;
+    let proxy = ListeningCommand::proxy(&rig.kubectl, "--port=0")?;
     let answer = http_get(proxy.address()?, "/api")?;
     ensure!(answer.contains("APIVersions"), "{answer}");
     let folder = tempfile::tempdir()?;
     let socket = folder.path().join("proxy");
-    let _proxy = Listening::proxy(&rig.kubectl, &format!("--unix-socket={}", socket.display()))?;
+    let _proxy =
+        ListeningCommand::proxy(&rig.kubectl, &format!("--unix-socket={}", socket.display()))?;
     let mut stream = UnixStream::connect(&socket)?;
     stream.write_all(b"GET /api HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
     let mut answer = String::new();
@@ -62,7 +63,8 @@ fn ports_of_pods_are_reached(rig: &mut Rig) -> anyhow::Result<()> {
     for minor in [33, 37] {
         for target in ["deployment/web", "service/web"] {
             let port = if target.starts_with("service") { 80 } else { 8080 };
-            let forward = Listening::port_forward(&kubectl(rig, minor)?, "default", target, port)?;
+            let forward =
+                ListeningCommand::port_forward(&kubectl(rig, minor)?, "default", target, port)?;
             // Several connections one after the other, and two at once.
             let first = TcpStream::connect(forward.address()?)?;
             for _ in 0..3 {

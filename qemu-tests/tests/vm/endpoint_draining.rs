@@ -19,7 +19,7 @@ use podium_local_cluster::registry::content::static_bash;
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, native_options};
 use serde_json::Value;
 
-use requests::Told;
+use requests::RequestStats;
 
 const ALL: [u16; 3] = [0, 1, 2];
 const PODS: &str = "PODIUM_PODS";
@@ -99,12 +99,13 @@ fn under_requests(
     rig: &mut Rig,
     machines: &[u16],
     work: impl FnOnce(&mut Rig) -> anyhow::Result<()>,
-) -> anyhow::Result<Told> {
+) -> anyhow::Result<RequestStats> {
     let before = requests::after(rig, machines, 2)?;
     work(rig)?;
     // Those that were under way are over when two more have begun.
     let after = requests::after(rig, machines, 2)?;
-    let told = Told { sent: after.sent - before.sent, failed: after.failed - before.failed };
+    let told =
+        RequestStats { sent: after.sent - before.sent, failed: after.failed - before.failed };
     println!("{} of {} requests failed", told.failed, told.sent);
     Ok(told)
 }

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use podium_image::newc::{self, Node};
+use podium_image::cpio::{self, Node};
 use podium_local_cluster::accelerator::Accelerator;
 use podium_local_cluster::boot::OsImage;
 use podium_local_cluster::debian;
@@ -70,7 +70,7 @@ fn archive(tests: &Path, init: String) -> anyhow::Result<Vec<u8>> {
         ("scenario/init".to_owned(), Node::File(0o755, init.into())),
         ("scenario/tests".to_owned(), program(tests)?),
     ]);
-    Ok(newc::write(&nodes))
+    Ok(cpio::write(&nodes))
 }
 
 /// The test program that a variable names.

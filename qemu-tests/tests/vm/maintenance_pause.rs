@@ -4,7 +4,7 @@ mod extended {
     use std::time::{Duration, Instant};
 
     use anyhow::{Context as _, ensure};
-    use podium_local_cluster::links::{End, LinkFault};
+    use podium_local_cluster::links::{LinkEnd, LinkFault};
     use podium_qemu_tests::postgres::{Database, POD};
     use podium_qemu_tests::scenario::Rig;
 
@@ -41,7 +41,7 @@ mod extended {
                 rig.cluster.machine(machine).pause()?;
             } else {
                 rig.cluster
-                    .change_links(&LinkFault::Partition(vec![vec![End::Machine(machine)]]))?;
+                    .change_links(&LinkFault::Partition(vec![vec![LinkEnd::Machine(machine)]]))?;
             }
             let began = Instant::now();
             let is_withdrawn = || observer.run(ENDPOINT_IS_READY).map(|it| it.trim() == "false");

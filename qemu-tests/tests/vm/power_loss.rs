@@ -10,8 +10,8 @@ use std::thread::{JoinHandle, park_timeout};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use podium_client::https::{Breaker, Https, Session};
-use podium_local_cluster::write_cache::Chance;
+use podium_client::https::{AbortHandle, HttpsClient, Session};
+use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::scenario::{Rig, Scenario, blank};
 use serde_json::{Value, json};
 
@@ -70,7 +70,7 @@ impl Record {
 }
 
 /// What one writer got done before the power was cut.
-struct Written {
+struct WriterResult {
     acknowledged: Vec<(String, Object)>,
     /// The name and data of the write that was not answered.
     in_flight: Option<(String, Value)>,
@@ -81,8 +81,8 @@ fn write(
     mut session: Session,
     writer: u64,
     mut own: BTreeMap<String, Object>,
-    mut chance: Chance,
-) -> anyhow::Result<Written> {
+    mut chance: Rng,
+) -> anyhow::Result<WriterResult> {
     let mut acknowledged = Vec::new();
     loop {
         let name = format!("writer-{writer}-{}", chance.below(OBJECTS_PER_WRITER));
@@ -99,7 +99,7 @@ fn write(
             "metadata": { "name": name, "resourceVersion": revision },
         });
         let Ok(answer) = session.request(method, &path, &body) else {
-            return Ok(Written { acknowledged, in_flight: Some((name, data)) });
+            return Ok(WriterResult { acknowledged, in_flight: Some((name, data)) });
         };
         ensure!(answer.status == code, "{method} {path}: {:?}", answer.json());
         let (_, object) = Object::of(&answer.json()?)?;
@@ -112,14 +112,14 @@ fn write(
 
 /// A watch in a thread of its own.
 struct Watcher {
-    breaker: Breaker,
+    breaker: AbortHandle,
     thread: JoinHandle<()>,
     events: Receiver<anyhow::Result<(u64, String, Value)>>,
 }
 
 impl Watcher {
     /// Goes on behind `after`; `None`: the server says that this is too long ago.
-    fn start(api: &Https, after: u64) -> anyhow::Result<Option<Self>> {
+    fn start(api: &HttpsClient, after: u64) -> anyhow::Result<Option<Self>> {
         let path = format!("{PATH}?watch=1&resourceVersion={after}");
         let mut events = match api.session()?.watch(&path)? {
             Ok(events) => events,
@@ -160,7 +160,7 @@ fn is_of_a_writer(event: &anyhow::Result<(u64, String, Value)>) -> bool {
 
 /// How the cuts went.
 #[derive(Debug, Default)]
-struct Tally {
+struct PowerCutStats {
     acknowledged: usize,
     in_flight_there: usize,
     in_flight_gone: usize,
@@ -173,14 +173,14 @@ struct Tally {
 
 /// The clients, through all cuts.
 struct Clients {
-    chance: Chance,
+    chance: Rng,
     record: Record,
     in_flight: Vec<(String, Value)>,
     /// The last revision that the watcher saw.
     seen: u64,
     /// What it saw when the power was cut, not yet compared with what the machine says.
     unproven: Vec<(u64, String, Value)>,
-    tally: Tally,
+    tally: PowerCutStats,
 }
 
 impl Clients {
@@ -242,7 +242,7 @@ impl Clients {
     }
 
     /// A watch behind the last event that was seen, which shows everything since.
-    fn watch(&mut self, api: &Https) -> anyhow::Result<Watcher> {
+    fn watch(&mut self, api: &HttpsClient) -> anyhow::Result<Watcher> {
         let watcher = match Watcher::start(api, self.seen)? {
             Some(watcher) => {
                 self.tally.watches_went_on += 1;
@@ -278,14 +278,14 @@ impl Clients {
             let prefix = format!("writer-{writer}-");
             let own = self.record.objects.iter().filter(|(name, _)| name.starts_with(&prefix));
             let own = own.map(|(name, object)| (name.clone(), object.clone())).collect();
-            let chance = Chance::new(self.chance.below(u64::MAX));
+            let chance = Rng::new(self.chance.below(u64::MAX));
             writers.push(std::thread::spawn(move || write(session, writer, own, chance)));
         }
         park_timeout(Duration::from_millis(100 + self.chance.below(2500)));
         let early = writers.iter().any(JoinHandle::is_finished);
         self.cut(rig)?;
         park_timeout(IN_TRANSIT);
-        breakers.into_iter().for_each(Breaker::end);
+        breakers.into_iter().for_each(AbortHandle::end);
         for writer in writers {
             let Ok(written) = writer.join() else { bail!("a writer panicked") };
             let written = written?;
@@ -315,12 +315,12 @@ fn acknowledged_writes_and_watches_outlive_power_cuts(rig: &mut Rig) -> anyhow::
     };
     println!("PODIUM_SEED={seed}");
     let mut clients = Clients {
-        chance: Chance::new(seed),
+        chance: Rng::new(seed),
         record: Record::default(),
         in_flight: Vec::new(),
         seen: 0,
         unproven: Vec::new(),
-        tally: Tally::default(),
+        tally: PowerCutStats::default(),
     };
     let list = rig.cluster.api()?.get(PATH)?.json()?;
     clients.seen = list["metadata"]["resourceVersion"].as_str().context("no revision")?.parse()?;

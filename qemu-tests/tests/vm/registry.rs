@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Command;
 
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_local_cluster::registry::Registry;
 
 /// Downloads are shared with the rig's own runs.
@@ -18,7 +18,7 @@ fn it_serves_the_examples_images_by_tls_and_comes_back_on_its_port() {
     let mut registry =
         Registry::start(&cache(), folder.path(), Ipv4Addr::new(10, 77, 0, 1)).expect("a registry");
     let address = registry.address();
-    let https = Https::new(address, "10.77.0.1", registry.ca_pem()).expect("a client");
+    let https = HttpsClient::new(address, "10.77.0.1", registry.ca_pem()).expect("a client");
     for path in ["/v2/redis/tags/list", "/v2/library/busybox/tags/list"] {
         let tags = https.get(path).expect(path).json().expect(path);
         assert!(tags["tags"].as_array().is_some_and(|tags| tags.len() == 2), "{path}: {tags}");
@@ -42,7 +42,7 @@ fn images_of_an_archive_are_served_by_their_own_names() {
         .arg(format!("docker-archive:{}:ghcr.io/shop/web:1", file.display()));
     assert!(save.status().expect("skopeo").success());
     registry.push_archive(&file).expect("the archive's image");
-    let https = Https::new(address, "10.77.0.1", registry.ca_pem()).expect("a client");
+    let https = HttpsClient::new(address, "10.77.0.1", registry.ca_pem()).expect("a client");
     let tags = https.get("/v2/shop/web/tags/list").expect("tags").json().expect("JSON");
     assert_eq!(tags["tags"][0], "1");
     let serves = |registry: &Registry| registry.mirrors().iter().any(|it| it.host == "ghcr.io");

@@ -5,8 +5,8 @@
 mod extended;
 
 use anyhow::Context as _;
-use podium_local_cluster::write_cache::Chance;
-use podium_qemu_tests::postgres::{Database, Loss};
+use podium_local_cluster::write_cache::Rng;
+use podium_qemu_tests::postgres::{Database, MachineFault};
 use podium_qemu_tests::scenario::Rig;
 
 #[test]
@@ -17,10 +17,10 @@ fn a_database_outlives_its_machine() -> anyhow::Result<()> {
 
 /// Each takes the database to the copy that has caught up after the one before.
 fn three_losses(rig: &mut Rig) -> anyhow::Result<()> {
-    let (database, mut chance) = (Database::start(rig)?, Chance::new(rig.cluster.seed()));
-    for loss in [Loss::Cable, Loss::Pause] {
+    let (database, mut chance) = (Database::start(rig)?, Rng::new(rig.cluster.seed()));
+    for loss in [MachineFault::Cable, MachineFault::Pause] {
         let lost = database.lose(rig, loss, &mut chance)?;
         database.mend(rig, loss, lost)?;
     }
-    database.lose(rig, Loss::Power, &mut chance).map(drop)
+    database.lose(rig, MachineFault::Power, &mut chance).map(drop)
 }

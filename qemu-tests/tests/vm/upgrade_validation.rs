@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use podium_client::https::{Answer, Https};
+use podium_client::https::{HttpResponse, HttpsClient};
 use podium_init::config::LEVEL;
 use podium_init::os_image::{HEAD_BYTES, STORE_LEVEL, signed_line};
 use podium_local_cluster::ClusterOptions;
@@ -35,7 +35,7 @@ fn sha256(bytes: &[u8]) -> [u8; 32] {
 }
 
 /// What is sent, and what is said about it.
-struct Offer {
+struct ImageUpload {
     body: Vec<u8>,
     /// As the sender has it.
     length: usize,
@@ -43,7 +43,7 @@ struct Offer {
     signature: Option<String>,
 }
 
-impl Offer {
+impl ImageUpload {
     /// An honest one.
     fn of(body: Vec<u8>) -> Self {
         let (length, sum) = (body.len(), sha256(&body));
@@ -57,9 +57,9 @@ fn sign(key: &Ed25519KeyPair, sha256: [u8; 32]) -> String {
 }
 
 /// Sends an image; its bytes only if the machine asks for them. Whoever is refused before that has to begin anew.
-fn send(api: &Https, offer: &Offer) -> anyhow::Result<Answer> {
+fn send(api: &HttpsClient, offer: &ImageUpload) -> anyhow::Result<HttpResponse> {
     let mut session = api.session()?;
-    let Offer { body, length, digest, signature } = offer;
+    let ImageUpload { body, length, digest, signature } = offer;
     let signature = signature.as_deref().unwrap_or_default();
     let signature = signature.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
     let head = format!(
@@ -76,7 +76,7 @@ fn send(api: &Https, offer: &Offer) -> anyhow::Result<Answer> {
 }
 
 /// The checks that refuse an image.
-fn refused_by(answer: &Answer) -> anyhow::Result<Vec<String>> {
+fn refused_by(answer: &HttpResponse) -> anyhow::Result<Vec<String>> {
     let text = String::from_utf8_lossy(&answer.body);
     ensure!(answer.status == 422, "HTTP {}: {text}", answer.status);
     let status: serde_json::Value = serde_json::from_slice(&answer.body)?;
@@ -104,31 +104,31 @@ fn altered(image: &[u8], from: &str, to: &str) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Bad offers, by the check that refuses each.
-fn bad_offers(shipped: &[u8]) -> anyhow::Result<Vec<(&'static str, &'static str, Offer)>> {
+fn bad_offers(shipped: &[u8]) -> anyhow::Result<Vec<(&'static str, &'static str, ImageUpload)>> {
     let own = format!("version={}", env!("CARGO_PKG_VERSION"));
     let newer = altered(shipped, &own, "version=0.9.9")?;
     let head = &newer[..2 * HEAD_BYTES];
     ensure!(!head.ends_with(b"#"), "the image has to be spoiled in another way");
-    let good = || Offer::of(head.to_vec());
-    let says = |from: &str, to: &str| anyhow::Ok(Offer::of(altered(head, from, to)?));
+    let good = || ImageUpload::of(head.to_vec());
+    let says = |from: &str, to: &str| anyhow::Ok(ImageUpload::of(altered(head, from, to)?));
     let signed = |key: &Ed25519KeyPair, sum| Some(sign(key, sum));
     Ok(vec![
-        ("digest", "it names no digest", Offer { digest: "sha256:12".to_owned(), ..good() }),
-        ("signature", "nobody has signed it", Offer { signature: None, ..good() }),
+        ("digest", "it names no digest", ImageUpload { digest: "sha256:12".to_owned(), ..good() }),
+        ("signature", "nobody has signed it", ImageUpload { signature: None, ..good() }),
         (
             "signature",
             "somebody else has signed it",
-            Offer { signature: signed(&another_key(), sha256(head)), ..good() },
+            ImageUpload { signature: signed(&another_key(), sha256(head)), ..good() },
         ),
         (
             "signature",
             "another image was signed",
-            Offer { signature: signed(&key(), sha256(b"another")), ..good() },
+            ImageUpload { signature: signed(&key(), sha256(b"another")), ..good() },
         ),
-        ("room", "it is larger than the partition", Offer { length: 200 << 20, ..good() }),
-        ("image", "it is a script", Offer::of(b"#!/bin/sh\n".repeat(1000))),
+        ("room", "it is larger than the partition", ImageUpload { length: 200 << 20, ..good() }),
+        ("image", "it is a script", ImageUpload::of(b"#!/bin/sh\n".repeat(1000))),
         ("image", "it is another program for UEFI", says(".podium", ".foreig")?),
-        ("version", "it is what runs", Offer::of(shipped[..2 * HEAD_BYTES].to_vec())),
+        ("version", "it is what runs", ImageUpload::of(shipped[..2 * HEAD_BYTES].to_vec())),
         (
             "architecture",
             "it is for another processor",
@@ -148,7 +148,7 @@ fn bad_offers(shipped: &[u8]) -> anyhow::Result<Vec<(&'static str, &'static str,
         (
             "digest",
             "it is not what was named",
-            Offer { body: [&head[..head.len() - 1], b"#"].concat(), ..good() },
+            ImageUpload { body: [&head[..head.len() - 1], b"#"].concat(), ..good() },
         ),
         ("image", "it was cut off before its digest was taken", good()),
     ])
@@ -159,7 +159,7 @@ fn bad_upgrades_are_refused_and_nothing_is_written(rig: &mut Rig) -> anyhow::Res
     let shipped = std::fs::read(&path).with_context(|| path.display().to_string())?;
     let offers = bad_offers(&shipped)?;
     let api = rig.cluster.api()?;
-    let early = Offer::of(altered(&shipped[..2 * HEAD_BYTES], "version=0", "version=1")?);
+    let early = ImageUpload::of(altered(&shipped[..2 * HEAD_BYTES], "version=0", "version=1")?);
     ensure!(refused_by(&send(&api, &early)?)? == ["fallback"], "it is not blessed yet");
     let blessed = "--for=jsonpath={.status.os.running.blessed}=true";
     rig.kubectl.run(&["wait", blessed, "machine/n1", POD_LIMIT])?;
@@ -179,7 +179,7 @@ fn bad_upgrades_are_refused_and_nothing_is_written(rig: &mut Rig) -> anyhow::Res
 
     // The same, without the harm.
     let own = format!("version={}", env!("CARGO_PKG_VERSION"));
-    let good = Offer::of(altered(&shipped, &own, "version=0.9.9")?);
+    let good = ImageUpload::of(altered(&shipped, &own, "version=0.9.9")?);
     let answer = send(&api, &good)?;
     ensure!(answer.status == 200, "{}", String::from_utf8_lossy(&answer.body));
     ensure!(boot_partition(&disk)? != before, "nothing was written");

@@ -16,7 +16,7 @@ const OTHER_KEPT_PERCENT: u64 = 1;
 
 /// What a file holds. Its name's extension says so, and nothing that a pod can write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Form {
+pub(crate) struct FileKind {
     /// Whatever its pods have written; such bytes are never given to the kernel as a file system.
     pub(crate) block: bool,
     pub(crate) purpose: Purpose,
@@ -31,21 +31,21 @@ pub(crate) enum Purpose {
     Copy,
 }
 
-impl Form {
+impl FileKind {
     /// Where in the file the volume's own bytes begin.
     pub(crate) fn head_bytes(self) -> u64 {
-        if self.purpose == Purpose::Copy { crate::mirror::HEAD_BYTES } else { 0 }
+        if self.purpose == Purpose::Copy { crate::replicated::HEAD_BYTES } else { 0 }
     }
 }
 
 /// On disks, so never changed.
-const FORMS: [(&str, Form); 6] = [
-    ("ext4", Form { block: false, purpose: Purpose::Volume }),
-    ("block", Form { block: true, purpose: Purpose::Volume }),
-    ("ext4-snapshot", Form { block: false, purpose: Purpose::Snapshot }),
-    ("block-snapshot", Form { block: true, purpose: Purpose::Snapshot }),
-    ("ext4-copy", Form { block: false, purpose: Purpose::Copy }),
-    ("block-copy", Form { block: true, purpose: Purpose::Copy }),
+const FORMS: [(&str, FileKind); 6] = [
+    ("ext4", FileKind { block: false, purpose: Purpose::Volume }),
+    ("block", FileKind { block: true, purpose: Purpose::Volume }),
+    ("ext4-snapshot", FileKind { block: false, purpose: Purpose::Snapshot }),
+    ("block-snapshot", FileKind { block: true, purpose: Purpose::Snapshot }),
+    ("ext4-copy", FileKind { block: false, purpose: Purpose::Copy }),
+    ("block-copy", FileKind { block: true, purpose: Purpose::Copy }),
 ];
 
 /// See the module.
@@ -59,22 +59,22 @@ pub(crate) struct Disk {
 
 /// A file that is whole.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct VolumeFile {
     pub(crate) disk: Disk,
     pub(crate) path: PathBuf,
-    pub(crate) form: Form,
+    pub(crate) form: FileKind,
     /// Without its head.
     pub(crate) bytes: u64,
 }
 
-impl Found {
+impl VolumeFile {
     pub(crate) fn sync(&self) -> Result<(), DiskError> {
         fs::File::open(&self.path).and_then(|it| it.sync_all()).map_err(failed("sync", &self.path))
     }
 }
 
 impl Disk {
-    pub(crate) fn path(&self, name: &str, form: Form) -> PathBuf {
+    pub(crate) fn path(&self, name: &str, form: FileKind) -> PathBuf {
         let extension = FORMS.iter().find(|(_, it)| *it == form).map_or("", |(it, _)| it);
         self.folder.join(name).with_extension(extension)
     }
@@ -85,13 +85,13 @@ impl Disk {
     }
 
     /// A disk that cannot be read is an error, and not one without the file.
-    pub(crate) fn find(&self, name: &str) -> Result<Option<Found>, DiskError> {
+    pub(crate) fn find(&self, name: &str) -> Result<Option<VolumeFile>, DiskError> {
         for (_, form) in FORMS {
             let path = self.path(name, form);
             match fs::metadata(&path) {
                 Ok(file) => {
                     let bytes = file.len().saturating_sub(form.head_bytes());
-                    return Ok(Some(Found { disk: self.clone(), path, form, bytes }));
+                    return Ok(Some(VolumeFile { disk: self.clone(), path, form, bytes }));
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(failed("look at", &path)(error)),

@@ -10,11 +10,11 @@ use std::sync::{Mutex, PoisonError};
 use podium_init::ext4::{self, VOLUMES};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::copy::{self, Buffer, Piece};
-use crate::disk::{Disk, Form, Found, Purpose, is_mounted};
+use crate::disk::{Disk, FileKind, Purpose, VolumeFile, is_mounted};
 use crate::error::{DiskError, check_name, failed, unless_gone};
+use crate::locks::VolumeLocks;
 use crate::loop_device::LoopDevice;
-use crate::turns::Turns;
+use crate::sparse_copy::{self, Buffer, Extent};
 
 const MIB: u64 = 1 << 20;
 /// On a disk that is not STATE.
@@ -37,7 +37,7 @@ pub struct Layout {
 
 /// A file that is to be there.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Order<'a> {
+pub struct FileSpec<'a> {
     /// Letters, digits and hyphens.
     pub name: &'a str,
     /// At least; it is made of whole MiB, and no smaller than its source or the smallest file system.
@@ -46,7 +46,7 @@ pub struct Order<'a> {
     pub block: bool,
     /// A copy that is only read.
     pub snapshot: bool,
-    /// One of the copies of a [mirrored](crate::mirror) volume. Empty ones of one size are equal.
+    /// One of the copies of a [mirrored](crate::replicated) volume. Empty ones of one size are equal.
     pub copy: bool,
     /// Empty: the disk with most room.
     pub disk: &'a str,
@@ -54,14 +54,14 @@ pub struct Order<'a> {
     pub source: &'a str,
 }
 
-impl Order<'_> {
-    fn form(&self) -> Form {
+impl FileSpec<'_> {
+    fn form(&self) -> FileKind {
         let purpose = match (self.snapshot, self.copy) {
             (true, _) => Purpose::Snapshot,
             (false, true) => Purpose::Copy,
             (false, false) => Purpose::Volume,
         };
-        Form { block: self.block, purpose }
+        FileKind { block: self.block, purpose }
     }
 }
 
@@ -69,7 +69,7 @@ impl Order<'_> {
 #[derive(Debug)]
 pub struct Disks {
     pub(crate) layout: Layout,
-    pub(crate) turns: Turns,
+    pub(crate) turns: VolumeLocks,
     /// Held from looking what is left until it is taken.
     taking: Mutex<()>,
 }
@@ -78,7 +78,7 @@ impl Disks {
     /// Touches nothing.
     #[must_use]
     pub fn new(layout: Layout) -> Self {
-        Self { layout, turns: Turns::default(), taking: Mutex::default() }
+        Self { layout, turns: VolumeLocks::default(), taking: Mutex::default() }
     }
 
     /// What new volumes can have of each disk that is given to them, by its name. One that cannot be measured is left out.
@@ -100,7 +100,7 @@ impl Disks {
     /// # Errors
     /// [`DiskError`]; nothing is left of the file then. [`DiskError::InUse`] for a source that is an open device: nothing would
     /// hold its writers.
-    pub fn make(&self, order: &Order<'_>) -> Result<u64, DiskError> {
+    pub fn make(&self, order: &FileSpec<'_>) -> Result<u64, DiskError> {
         let _turn = self.turns.take(order.name)?;
         if let Some(found) = self.find(order.name)? {
             return found.disk.sync().map(|()| found.bytes);
@@ -129,7 +129,7 @@ impl Disks {
             let shorten =
                 || file.set_len(head.saturating_add(found.bytes)).map_err(failed("shorten", path));
             shorten()?;
-            let more = Piece {
+            let more = Extent {
                 at: head.saturating_add(found.bytes),
                 bytes: bytes.saturating_sub(found.bytes),
             };
@@ -149,7 +149,7 @@ impl Disks {
     pub fn erase(&self, name: &str) -> Result<(), DiskError> {
         let _turn = self.turns.take(name)?;
         self.sweep(name)?;
-        let Some(Found { disk, path, .. }) = self.find(name)? else { return Ok(()) };
+        let Some(VolumeFile { disk, path, .. }) = self.find(name)? else { return Ok(()) };
         if self.is_in_use(name, &path)? {
             return Err(DiskError::InUse(name.to_owned()));
         }
@@ -166,7 +166,7 @@ impl Disks {
         mended.collect::<Vec<_>>().into_iter().collect()
     }
 
-    pub(crate) fn get(&self, name: &str) -> Result<Found, DiskError> {
+    pub(crate) fn get(&self, name: &str) -> Result<VolumeFile, DiskError> {
         self.find(name)?.ok_or_else(|| DiskError::Missing(name.to_owned()))
     }
 
@@ -176,7 +176,7 @@ impl Disks {
     }
 
     /// A disk that cannot be read hides no file of another.
-    fn find(&self, name: &str) -> Result<Option<Found>, DiskError> {
+    fn find(&self, name: &str) -> Result<Option<VolumeFile>, DiskError> {
         check_name(name)?;
         let mut otherwise = Ok(None);
         for disk in self.all() {
@@ -205,14 +205,18 @@ impl Disks {
         self.all().filter(|it| given.contains(&it.name) || (given.is_empty() && it.name.is_empty()))
     }
 
-    fn make_empty(&self, order: &Order<'_>) -> Result<(Disk, File), DiskError> {
+    fn make_empty(&self, order: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
         let smallest = if order.block { MIB } else { u64::from(VOLUMES[0].size_mib) * MIB };
         let bytes = whole_mib(order.bytes).max(smallest);
         let head = order.form().head_bytes();
         let (disk, file) =
             self.begin(order, head.saturating_add(bytes), head.saturating_add(bytes))?;
         let path = disk.unfinished(order.name);
-        self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes: head.saturating_add(bytes) }])?;
+        self.reserve(
+            &disk,
+            (&file, &path),
+            &[Extent { at: 0, bytes: head.saturating_add(bytes) }],
+        )?;
         let fitting = VOLUMES.iter().rfind(|it| u64::from(it.size_mib) * MIB <= bytes);
         if let Some(template) = fitting.filter(|_| !order.block) {
             let written =
@@ -224,7 +228,7 @@ impl Disks {
         Ok((disk, file))
     }
 
-    fn make_copy(&self, order: &Order<'_>) -> Result<(Disk, File), DiskError> {
+    fn make_copy(&self, order: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
         let _turn = self.turns.take(order.source)?;
         let source = self.get(order.source)?;
         if source.form.block != order.block {
@@ -232,25 +236,25 @@ impl Disks {
         }
         let from = File::open(&source.path).map_err(failed("open", &source.path))?;
         let (skipped, head) = (source.form.head_bytes(), order.form().head_bytes());
-        let written = || copy::written(&from, skipped).map_err(failed("read", &source.path));
+        let written = || sparse_copy::written(&from, skipped).map_err(failed("read", &source.path));
         let bytes = head.saturating_add(whole_mib(order.bytes).max(source.bytes));
         // No writer is held for a copy that has no room.
-        let needed = if order.snapshot { copy::sum(&written()?) } else { bytes };
+        let needed = if order.snapshot { sparse_copy::sum(&written()?) } else { bytes };
         let (disk, file) = match self.begin(order, bytes, needed) {
             // Much of what was written may be zeroes, which a snapshot does not store.
             Err(DiskError::NoRoom { .. }) if order.snapshot => {
-                let needed = copy::count_nonzero(&source.path, skipped, &written()?);
+                let needed = sparse_copy::count_nonzero(&source.path, skipped, &written()?);
                 self.begin(order, bytes, needed.map_err(failed("read", &source.path))?)?
             }
             begun => begun?,
         };
         let path = disk.unfinished(order.name);
         if !order.snapshot {
-            self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes }])?;
+            self.reserve(&disk, (&file, &path), &[Extent { at: 0, bytes }])?;
         }
         self.while_still(order.source, &source, || {
             let (pieces, mut buffer) = (written()?, Buffer::new());
-            for piece in copy::split(&pieces) {
+            for piece in sparse_copy::split(&pieces) {
                 let data =
                     buffer.read(&from, skipped, piece).map_err(failed("read", &source.path))?;
                 if order.snapshot {
@@ -258,14 +262,19 @@ impl Disks {
                 }
                 data.write_to(&file, head).map_err(failed("copy into", &path))?;
             }
-            copy::forget(&from);
+            sparse_copy::forget(&from);
             Ok(())
         })?;
         Ok((disk, file))
     }
 
     /// An unfinished file of this size that is all hole, on the disk with most room.
-    fn begin(&self, order: &Order<'_>, bytes: u64, needed: u64) -> Result<(Disk, File), DiskError> {
+    fn begin(
+        &self,
+        order: &FileSpec<'_>,
+        bytes: u64,
+        needed: u64,
+    ) -> Result<(Disk, File), DiskError> {
         let meant = self.given().filter(|disk| order.disk.is_empty() || disk.name == order.disk);
         let measured = meant.filter_map(|disk| Some((disk.room_bytes().ok()?, disk)));
         let (left, disk) = measured.max_by_key(|(left, _)| *left).ok_or(DiskError::NoDisk)?;
@@ -283,11 +292,11 @@ impl Disks {
         &self,
         disk: &Disk,
         (file, path): (&File, &Path),
-        pieces: &[Piece],
+        pieces: &[Extent],
     ) -> Result<(), DiskError> {
         let _alone = self.taking.lock().unwrap_or_else(PoisonError::into_inner);
-        fits(copy::sum(pieces), disk.room_bytes()?)?;
-        let take = |it: &Piece| fallocate(file, FallocateFlags::KEEP_SIZE, it.at, it.bytes);
+        fits(sparse_copy::sum(pieces), disk.room_bytes()?)?;
+        let take = |it: &Extent| fallocate(file, FallocateFlags::KEEP_SIZE, it.at, it.bytes);
         pieces.iter().try_for_each(take).map_err(failed("reserve room for", path))
     }
 
@@ -301,10 +310,10 @@ impl Disks {
 }
 
 /// Gives the unfinished file its name.
-fn finish(disk: &Disk, file: &File, order: &Order<'_>) -> Result<u64, DiskError> {
+fn finish(disk: &Disk, file: &File, order: &FileSpec<'_>) -> Result<u64, DiskError> {
     let path = disk.path(order.name, order.form());
     file.sync_all().map_err(failed("sync", &path))?;
-    copy::forget(file);
+    sparse_copy::forget(file);
     fs::rename(disk.unfinished(order.name), &path).map_err(failed("name", &path))?;
     disk.sync()?;
     Ok(file

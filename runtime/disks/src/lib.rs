@@ -8,7 +8,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`Disks`] | makes, grows, copies and erases the files; opens and closes them |
-//! | [`mirror`] | joins such files on several machines into one volume |
+//! | [`replicated`] | joins such files on several machines into one volume |
 //! | [`nfs`] | mounts exports, and never waits long for their servers |
 //!
 //! Everything here blocks, and knows nothing of the cluster: what is to be made or erased, and why, is decided elsewhere.
@@ -23,17 +23,17 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-mod copy;
 mod disk;
 mod error;
 mod files;
+mod locks;
 mod loop_device;
-pub mod mirror;
 mod mount;
 pub mod nfs;
-mod open;
-mod turns;
+pub mod replicated;
+mod sparse_copy;
+mod staging;
 
 pub use error::DiskError;
-pub use files::{Disks, Layout, Order};
-pub use open::thaw_all;
+pub use files::{Disks, FileSpec, Layout};
+pub use staging::thaw_all;

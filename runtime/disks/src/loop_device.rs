@@ -63,7 +63,7 @@ pub(crate) struct LoopDevice {
 
 /// For how long a device is its file's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Life {
+pub(crate) enum DeviceLifetime {
     /// While it is mounted or open. Whoever is killed before it is mounted leaves nothing behind.
     WhileUsed,
     /// Until [`LoopDevice::detach`].
@@ -93,7 +93,11 @@ impl LoopDevice {
     }
 
     /// Gives one to a file that has none.
-    pub(crate) fn attach(path: &Path, block_bytes: u32, life: Life) -> Result<Self, DiskError> {
+    pub(crate) fn attach(
+        path: &Path,
+        block_bytes: u32,
+        life: DeviceLifetime,
+    ) -> Result<Self, DiskError> {
         let file = File::options().read(true).write(true).open(path);
         let file = file.map_err(failed("open", path))?;
         let control = File::open(CONTROL).map_err(failed("open", Path::new(CONTROL)))?;
@@ -101,7 +105,7 @@ impl LoopDevice {
             file: file.as_raw_fd(),
             block_bytes,
             before_flags: [0; 13],
-            flags: DIRECT_IO | if life == Life::WhileUsed { AUTOCLEAR } else { 0 },
+            flags: DIRECT_IO | if life == DeviceLifetime::WhileUsed { AUTOCLEAR } else { 0 },
             rest: [0; 30],
         };
         for _ in 0..ATTEMPTS {
@@ -125,11 +129,11 @@ impl LoopDevice {
         Ok(self.device.metadata().map_err(failed("look at", &self.path()))?.rdev())
     }
 
-    pub(crate) fn life(&self) -> Life {
+    pub(crate) fn life(&self) -> DeviceLifetime {
         if attribute(&self.name, "autoclear") == "0" {
-            Life::UntilDetached
+            DeviceLifetime::UntilDetached
         } else {
-            Life::WhileUsed
+            DeviceLifetime::WhileUsed
         }
     }
 
@@ -191,15 +195,15 @@ impl LoopDevice {
 }
 
 /// The number of a device without a file that no pod may open. One of [`LENT`] that is there already may have been left by a pod.
-fn unused(control: &File, life: Life) -> nix::Result<i32> {
-    if life == Life::WhileUsed {
+fn unused(control: &File, life: DeviceLifetime) -> nix::Result<i32> {
+    if life == DeviceLifetime::WhileUsed {
         // SAFETY: the request takes no argument; the descriptor is open for the call.
         let lowest = unsafe { raw::get_free(control.as_raw_fd()) }?;
         if lowest < LENT.start {
             return Ok(lowest);
         }
     }
-    let numbers = if life == Life::WhileUsed { 0..LENT.start } else { LENT };
+    let numbers = if life == DeviceLifetime::WhileUsed { 0..LENT.start } else { LENT };
     for number in numbers {
         // SAFETY: the request takes a number; the descriptor is open for the call.
         match unsafe { raw::add(control.as_raw_fd(), number) } {

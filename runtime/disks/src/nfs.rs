@@ -4,11 +4,11 @@
 //!
 //! - A server is greeted before the kernel is sent to it, and a mount that takes too long is left to its thread. While one is, no
 //!   other is begun for that server.
-//! - Each mount is a file system of its own (`nosharecache`), so [`Mounted::interrupt_if_silent`] fails the calls of one pod, and of no other.
+//! - Each mount is a file system of its own (`nosharecache`), so [`MountedExport::interrupt_if_silent`] fails the calls of one pod, and of no other.
 //!
 //! Specifications: nfs(5); RFC 5531 for the greeting.
 
-mod folder;
+mod directory;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -73,7 +73,7 @@ impl Client {
     /// # Errors
     /// As [`Client::mount`].
     pub fn make_folder(&self, export: &Export, name: &str) -> Result<(), DiskError> {
-        self.in_export(export, name, "make", folder::make)
+        self.in_export(export, name, "make", directory::make)
     }
 
     /// Removes a folder of an export with all that is in it. No link is followed.
@@ -81,7 +81,7 @@ impl Client {
     /// # Errors
     /// As [`Client::mount`].
     pub fn erase_folder(&self, export: &Export, name: &str) -> Result<(), DiskError> {
-        self.in_export(export, name, "remove", folder::erase)
+        self.in_export(export, name, "remove", directory::erase)
     }
 
     fn in_export(
@@ -176,13 +176,13 @@ impl Export {
 
 /// An export that is mounted as a file system of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mounted {
+pub struct MountedExport {
     /// Where.
     pub folder: PathBuf,
     server: SocketAddr,
 }
 
-impl Mounted {
+impl MountedExport {
     /// All that this machine has. No server is asked.
     #[must_use]
     pub fn all() -> Vec<Self> {
@@ -269,8 +269,11 @@ mod tests {
     fn only_mounts_that_share_nothing_can_be_interrupted() {
         let line = "9 2 0:50 / /var/a rw shared:3 - nfs4 10.0.0.1:/x rw,nosharecache,port=7,clientaddr=10.0.0.2,addr=10.0.0.1";
         let server = "10.0.0.1:7".parse().expect("an address");
-        assert_eq!(Mounted::parse(line), Some(Mounted { folder: "/var/a".into(), server }));
-        assert_eq!(Mounted::parse(&line.replace("nosharecache,", "")), None);
+        assert_eq!(
+            MountedExport::parse(line),
+            Some(MountedExport { folder: "/var/a".into(), server })
+        );
+        assert_eq!(MountedExport::parse(&line.replace("nosharecache,", "")), None);
     }
 
     #[test]

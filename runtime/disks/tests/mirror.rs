@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use podium_disks::mirror::{LegState, Mirror, Place, Resync};
-use podium_disks::{DiskError, Disks, Layout, Order};
+use podium_disks::replicated::{MirroredVolume, RaidMemberState, ReplicaLocation, Resync};
+use podium_disks::{DiskError, Disks, FileSpec, Layout};
 use podium_init::device_mapper::{DeviceMapper, Target};
 use podium_init::ext4::{self, TEMPLATES, VOLUMES};
 use rustix::fs::{SeekFrom, seek};
@@ -46,7 +46,8 @@ fn machines<const COUNT: usize>(block: bool) -> [Machine; COUNT] {
     let volume = format!("volume-{}", fresh());
     std::array::from_fn(|number| {
         let machine = Machine::new(u32::try_from(number).expect("few"), &volume);
-        let order = Order { name: &volume, bytes: BYTES, block, copy: true, ..Order::default() };
+        let order =
+            FileSpec { name: &volume, bytes: BYTES, block, copy: true, ..FileSpec::default() };
         assert_eq!(machine.disks.make(&order).expect("a copy"), BYTES);
         machine
     })
@@ -78,16 +79,16 @@ impl Machine {
         }
     }
 
-    fn mirror(&self) -> Mirror<'_> {
+    fn mirror(&self) -> MirroredVolume<'_> {
         self.disks.mirror(&self.volume).expect("a name")
     }
 
-    fn offer(&self) -> Place {
+    fn offer(&self) -> ReplicaLocation {
         let address = Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + self.number);
         let offer = format!("offer-{}", fresh());
         self.mirror().offer(address, &offer).expect("offered");
         assert_eq!(self.mirror().observe().expect("seen").offer.as_ref(), Some(&offer));
-        Place::Offered { address, offer, patience: Duration::from_secs(10) }
+        ReplicaLocation::Offered { address, offer, patience: Duration::from_secs(10) }
     }
 
     /// As its writer, with all the others in sync.
@@ -99,13 +100,13 @@ impl Machine {
     }
 
     fn take_in(&self, other: &Machine, resync: Resync) {
-        let place = if other.number == self.number { Place::Own } else { other.offer() };
+        let place = if other.number == self.number { ReplicaLocation::Own } else { other.offer() };
         self.mirror().join(other.number, &place, resync).expect("joined");
         self.mirror().seed(other.number, LIMIT).expect("seeded");
-        self.sees(other, LegState::InSync);
+        self.sees(other, RaidMemberState::InSync);
     }
 
-    fn sees(&self, other: &Machine, state: LegState) {
+    fn sees(&self, other: &Machine, state: RaidMemberState) {
         let end = Instant::now() + LIMIT;
         loop {
             let open = self.mirror().observe().expect("seen").open.expect("open");
@@ -217,17 +218,17 @@ fn a_write_waits_for_a_copy_that_is_cut_off_until_it_is_healed_or_given_up() {
 
     b.mirror().fence().expect("fenced");
     let held = a.begin_to_write(CHUNKS[1], 2);
-    a.sees(&b, LegState::Held);
+    a.sees(&b, RaidMemberState::Held);
     let place = b.offer();
     assert!(!held.is_finished() && !a.is_connected_to(&b));
     a.mirror().heal(b.number, &place).expect("healed");
     held.join().expect("no panic").expect("written");
-    a.sees(&b, LegState::InSync);
+    a.sees(&b, RaidMemberState::InSync);
     assert_eq!([a.has(), b.has(), c.has()], [[1, 2, 0]; 3]);
 
     c.mirror().fence().expect("fenced");
     let held = a.begin_to_write(CHUNKS[2], 3);
-    a.sees(&c, LegState::Held);
+    a.sees(&c, RaidMemberState::Held);
     assert!(!held.is_finished());
     a.mirror().give_up(c.number).expect("given up");
     held.join().expect("no panic").expect("written");
@@ -245,7 +246,7 @@ fn a_writer_that_is_fenced_returns_with_what_either_side_has_dirtied_and_no_more
     b.rest();
     b.mirror().fence().expect("fenced");
     let held = a.begin_to_write(CHUNKS[1], 9);
-    a.sees(&b, LegState::Held);
+    a.sees(&b, RaidMemberState::Held);
     assert!(!held.is_finished());
     // The worst order: it goes on alone for a moment.
     a.mirror().give_up(b.number).expect("given up");
@@ -292,7 +293,7 @@ fn a_disk_that_fails_holds_writes_on_either_side_and_the_other_goes_on() {
         writer.write(CHUNKS[0], 1);
         broken.break_disk();
         let held = writer.begin_to_write(CHUNKS[0], 2);
-        writer.sees(broken, LegState::Held);
+        writer.sees(broken, RaidMemberState::Held);
         assert!(!held.is_finished() && writer.is_connected_to(broken));
         writer.mirror().give_up(broken.number).expect("given up");
         held.join().expect("no panic").expect("written");
@@ -308,7 +309,7 @@ fn silence_is_noticed_without_a_write_and_an_abandoned_volume_can_be_closed() {
     a.open(&[&b]);
     let folder = a.mirror().mount(&[]).expect("mounted");
     run("ip", &["link", "set", "lo", "down"]);
-    a.sees(&b, LegState::Held);
+    a.sees(&b, RaidMemberState::Held);
     let held = thread::spawn(move || File::create(folder.join("late"))?.sync_all());
     a.mirror().abandon().expect("abandoned");
     assert!(held.join().expect("no panic").is_err());
@@ -339,7 +340,7 @@ fn a_file_system_grows_is_copied_and_moves_while_it_is_mounted() {
     assert!(size() > BYTES);
 
     let snapshot =
-        Order { name: "snapshot", snapshot: true, source: &b.volume, ..Order::default() };
+        FileSpec { name: "snapshot", snapshot: true, source: &b.volume, ..FileSpec::default() };
     assert!(matches!(b.disks.make(&snapshot), Err(DiskError::InUse(_))));
     a.mirror().freeze().expect("frozen");
     a.mirror().give_up(b.number).expect("given up");
@@ -361,7 +362,7 @@ fn a_file_system_grows_is_copied_and_moves_while_it_is_mounted() {
     assert_eq!(word(c.mirror().mount(&[]).expect("mounted")), "after");
 
     b.disks
-        .make(&Order { name: "restored", copy: true, source: "snapshot", ..Order::default() })
+        .make(&FileSpec { name: "restored", copy: true, source: "snapshot", ..FileSpec::default() })
         .expect("restored");
     let restored = b.disks.mirror("restored").expect("a name");
     restored.open(0, 2).expect("open");
@@ -390,11 +391,11 @@ fn rebuild_includes_writes_to_ranges_that_are_already_seeded() {
     a.mirror().open(a.number, 2).expect("open");
     a.mirror().join(b.number, &b.offer(), Resync::Whole).expect("joined");
     a.mirror().seed(b.number, Duration::ZERO).expect("one step");
-    a.sees(&b, LegState::Seeding { left_bytes: BYTES - CHUNKS[2] });
+    a.sees(&b, RaidMemberState::Seeding { left_bytes: BYTES - CHUNKS[2] });
     assert!(matches!(a.mirror().set_width(1), Err(DiskError::InUse(_))));
     a.write(CHUNKS[1], 2);
     a.mirror().seed(b.number, LIMIT).expect("seeded");
-    a.sees(&b, LegState::InSync);
+    a.sees(&b, RaidMemberState::InSync);
     assert_eq!(b.has(), [0, 2, 3]);
 }
 

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nix::sched::{CloneFlags, unshare};
-use podium_disks::{DiskError, Disks, Layout, Order, thaw_all};
+use podium_disks::{DiskError, Disks, FileSpec, Layout, thaw_all};
 use podium_init::ext4::{self, Superblock, VOLUMES};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 
@@ -34,7 +34,7 @@ impl Machine {
         let folder = tempfile::tempdir().expect("a folder");
         let at = |name: &str| folder.path().join(name);
         for template in &VOLUMES[..2] {
-            let bytes = podium_image::template::make_volume(folder.path(), *template);
+            let bytes = podium_image::ext4_template::make_volume(folder.path(), *template);
             fs::write(at(template.name), bytes.expect("mke2fs")).expect("a template");
         }
         // By other means than volumes are made: how full the host's disk is must not matter.
@@ -48,7 +48,7 @@ impl Machine {
         Self { disks: Disks::new(layout.clone()), layout, disk, _folder: folder }
     }
 
-    fn mounted(&self, order: &Order<'_>) -> PathBuf {
+    fn mounted(&self, order: &FileSpec<'_>) -> PathBuf {
         self.disks.make(order).expect("made");
         self.disks.mount(order.name, &[]).expect("mounted")
     }
@@ -80,8 +80,8 @@ fn plug(disk: &Path, folder: &Path) {
     assert!(mounted.expect("mount").success());
 }
 
-fn order(name: &str, mib: u64) -> Order<'_> {
-    Order { name, bytes: mib * MIB, ..Order::default() }
+fn order(name: &str, mib: u64) -> FileSpec<'_> {
+    FileSpec { name, bytes: mib * MIB, ..FileSpec::default() }
 }
 
 fn write_synced(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -150,7 +150,7 @@ fn the_next_process_completes_what_one_has_left() {
 
     thaw_all(&machine.layout.state).expect("thawed");
     let next = Disks::new(machine.layout.clone());
-    next.make(&Order { source: "a", ..order("b", 16) }).expect("it can be frozen again");
+    next.make(&FileSpec { source: "a", ..order("b", 16) }).expect("it can be frozen again");
     assert!(!machine.file("b.new").exists());
     let device = fs::metadata(&a).expect("mounted").dev();
     assert_eq!(next.make(&order("a", 16)).expect("it is there"), 16 * MIB);
@@ -176,7 +176,7 @@ fn a_snapshot_under_load_is_one_moment_and_takes_what_is_written() {
             std::thread::yield_now();
         }
         let before = written.load(Ordering::SeqCst);
-        let made = machine.disks.make(&Order { snapshot: true, source: "a", ..order("s", 0) });
+        let made = machine.disks.make(&FileSpec { snapshot: true, source: "a", ..order("s", 0) });
         stop.store(true, Ordering::SeqCst);
         assert_eq!(made.expect("a snapshot"), 16 * MIB);
         before
@@ -186,7 +186,7 @@ fn a_snapshot_under_load_is_one_moment_and_takes_what_is_written() {
     assert_sound(&snapshot);
     assert!(matches!(machine.disks.mount("s", &[]), Err(DiskError::Mode(_))));
 
-    let restored = machine.mounted(&Order { source: "s", ..order("b", 1) });
+    let restored = machine.mounted(&FileSpec { source: "s", ..order("b", 1) });
     let log = fs::read(restored.join("log")).expect("the log");
     let counted = log.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it));
     assert!(counted.eq(0..log.len() as u64 / 8) && log.len() as u64 / 8 >= before);
@@ -199,7 +199,7 @@ fn a_snapshot_under_load_is_one_moment_and_takes_what_is_written() {
 fn a_file_comes_from_its_parts_whole_or_not_at_all_and_only_they_are_read_again() {
     let machine = Machine::new();
     let parts = || [(MIB, vec![1; 8]), (40 * MIB, vec![2; 8])].map(Ok).into_iter();
-    let (snapshot, room) = (Order { snapshot: true, ..order("a", 64) }, machine.room_mib());
+    let (snapshot, room) = (FileSpec { snapshot: true, ..order("a", 64) }, machine.room_mib());
     let cut = parts().chain([Err(ErrorKind::UnexpectedEof.into())]);
     assert!(machine.disks.fill(&snapshot, cut).is_err());
     assert!(machine.disks.fill(&order("a", 32), parts()).is_err(), "a part lies behind its end");
@@ -217,7 +217,7 @@ fn a_file_comes_from_its_parts_whole_or_not_at_all_and_only_they_are_read_again(
 #[test]
 fn a_block_volume_grows_while_open_and_keeps_its_reservation() {
     let machine = Machine::new();
-    let block = |name, source| Order { block: true, source, ..order(name, 4) };
+    let block = |name, source| FileSpec { block: true, source, ..order(name, 4) };
     machine.disks.make(&block("a", "")).expect("made");
     let path = machine.disks.attach("a").expect("a device");
     let mut device = File::options().write(true).open(&path).expect("opened");
@@ -237,7 +237,7 @@ fn a_block_volume_grows_while_open_and_keeps_its_reservation() {
     assert!(matches!(machine.disks.make(&block("b", "a")), Err(DiskError::InUse(_))));
     drop(device);
     machine.disks.close("a").expect("closed");
-    let as_file_system = machine.disks.make(&Order { source: "a", ..order("c", 16) });
+    let as_file_system = machine.disks.make(&FileSpec { source: "a", ..order("c", 16) });
     assert!(matches!(as_file_system, Err(DiskError::Mode(_))));
     machine.disks.make(&block("b", "a")).expect("a clone");
     assert!(fs::read(machine.file("b.block")).expect("its file").starts_with(b"raw"));
@@ -247,7 +247,7 @@ fn a_block_volume_grows_while_open_and_keeps_its_reservation() {
 fn a_device_that_its_pod_parts_from_its_file_is_given_to_no_other_volume() {
     let machine = Machine::new();
     let attached = |name| {
-        machine.disks.make(&Order { block: true, ..order(name, 4) }).expect("made");
+        machine.disks.make(&FileSpec { block: true, ..order(name, 4) }).expect("made");
         machine.disks.attach(name).expect("a device")
     };
     let first = attached("a");
@@ -273,14 +273,17 @@ fn a_file_system_is_not_cached_twice_and_discards_nothing() {
 #[test]
 fn snapshot_needs_no_room_for_written_zeroes() {
     let machine = Machine::new();
-    let block = |name, mib| Order { block: true, ..order(name, mib) };
+    let block = |name, mib| FileSpec { block: true, ..order(name, mib) };
     let mut contents = vec![0; 32 << 20];
     for at in [0, (1 << 20) - 1, 1 << 20, (5 << 20) + 70_000, (32 << 20) - 1] {
         contents[at] = 1;
     }
     machine.disks.fill(&block("a", 32), [Ok((0, &contents))].into_iter()).expect("filled");
     machine.disks.make(&block("b", machine.room_mib() - 4)).expect("the rest of the disk");
-    machine.disks.make(&Order { snapshot: true, source: "a", ..block("s", 0) }).expect("it fits");
+    machine
+        .disks
+        .make(&FileSpec { snapshot: true, source: "a", ..block("s", 0) })
+        .expect("it fits");
     let snapshot = machine.file("s.block-snapshot");
     assert!(fs::metadata(&snapshot).expect("its file").blocks() * 512 < MIB);
     assert!(fs::read(snapshot).expect("its file") == contents);

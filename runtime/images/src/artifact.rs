@@ -9,11 +9,11 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use crate::config::{Config, Retries};
 use crate::pull::PullError;
 use crate::reference::{Digest, Reference};
-use crate::registry::{self, Endpoint, Fetched, RegistryError};
+use crate::registry::{self, BlobResponse, Endpoint, RegistryError};
 
 /// Where a file is to be had.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ArtifactSource {
     /// `https://…`
     Url(String),
     /// The blob of this digest, mostly the only layer of an artifact. Of the reference only host and repository count, and so its
@@ -29,7 +29,7 @@ pub struct RemoteFile {
     pub body: BoxStream<'static, Result<Bytes, PullError>>,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ArtifactSource {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Url(url) => formatter.write_str(url),
@@ -40,22 +40,22 @@ impl fmt::Display for Place {
     }
 }
 
-impl Place {
+impl ArtifactSource {
     fn failed(&self, places: Vec<RegistryError>) -> PullError {
         PullError::Registry { reference: self.to_string(), places }
     }
 }
 
 /// Asks one place after the other for the file.
-pub(crate) async fn open(config: &Config, place: &Place) -> Result<RemoteFile, PullError> {
+pub(crate) async fn open(config: &Config, place: &ArtifactSource) -> Result<RemoteFile, PullError> {
     let endpoints = match place {
-        Place::Url(url) => registry::file(config, url).map(|endpoint| vec![endpoint]),
-        Place::Blob(reference, _) => registry::endpoints(config, reference, None),
+        ArtifactSource::Url(url) => registry::file(config, url).map(|endpoint| vec![endpoint]),
+        ArtifactSource::Blob(reference, _) => registry::endpoints(config, reference, None),
     };
     let mut failed = Vec::new();
     for endpoint in endpoints.map_err(|error| place.failed(vec![error]))? {
         match fetch(&endpoint, place, 0).await {
-            Ok(Fetched { length, body, .. }) => {
+            Ok(BlobResponse { length, body, .. }) => {
                 let (place, retries) = (place.clone(), config.retries);
                 let download = Download { place, endpoint, body, arrived: 0, given: 0, retries };
                 return Ok(RemoteFile { bytes: length, body: download.into_stream() });
@@ -66,10 +66,14 @@ pub(crate) async fn open(config: &Config, place: &Place) -> Result<RemoteFile, P
     Err(place.failed(failed))
 }
 
-async fn fetch(endpoint: &Endpoint, place: &Place, from: u64) -> Result<Fetched, RegistryError> {
+async fn fetch(
+    endpoint: &Endpoint,
+    place: &ArtifactSource,
+    from: u64,
+) -> Result<BlobResponse, RegistryError> {
     match place {
-        Place::Url(_) => endpoint.file_from(from).await,
-        Place::Blob(reference, digest) => {
+        ArtifactSource::Url(_) => endpoint.file_from(from).await,
+        ArtifactSource::Blob(reference, digest) => {
             endpoint.blob_from(reference.repository(), digest.as_str(), from).await
         }
     }
@@ -77,7 +81,7 @@ async fn fetch(endpoint: &Endpoint, place: &Place, from: u64) -> Result<Fetched,
 
 /// A download that goes on where it broke off.
 struct Download {
-    place: Place,
+    place: ArtifactSource,
     endpoint: Arc<Endpoint>,
     body: BoxStream<'static, Result<Bytes, RegistryError>>,
     /// Up to where the body has come…
@@ -123,7 +127,7 @@ impl Download {
             tracing::debug!(place = %self.place, %error, "will go on with the download");
             tokio::time::sleep(delay).await;
             match fetch(&self.endpoint, &self.place, self.given).await {
-                Ok(Fetched { offset, body, .. }) => {
+                Ok(BlobResponse { offset, body, .. }) => {
                     (self.arrived, self.body) = (offset, body);
                     return Ok(());
                 }

@@ -19,7 +19,7 @@ pub(crate) struct Lease<'a> {
 }
 
 /// While it exists, no lease is taken and no image is given out.
-pub(crate) struct Leased<'a>(MutexGuard<'a, BTreeMap<Digest, usize>>);
+pub(crate) struct LeaseLock<'a>(MutexGuard<'a, BTreeMap<Digest, usize>>);
 
 impl Leases {
     /// Keeps what has these digests, there or not. To be taken before it is looked at.
@@ -33,8 +33,8 @@ impl Leases {
     }
 
     /// What is leased, for as long as the answer is held.
-    pub(crate) fn hold(&self) -> Leased<'_> {
-        Leased(self.counts())
+    pub(crate) fn hold(&self) -> LeaseLock<'_> {
+        LeaseLock(self.counts())
     }
 
     fn counts(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
@@ -43,7 +43,7 @@ impl Leases {
     }
 }
 
-impl Leased<'_> {
+impl LeaseLock<'_> {
     pub(crate) fn digests(&self) -> impl Iterator<Item = &Digest> {
         self.0.keys()
     }

@@ -19,41 +19,41 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 mod artifact;
-mod boundary;
-mod collector;
 mod config;
 #[doc(hidden)]
 pub mod fuzz;
+mod garbage_collector;
+mod gc_policy;
+mod layer_stack;
 mod leases;
 mod load;
 mod locks;
 mod manifest;
+mod panic_boundary;
 mod pull;
 mod reference;
 mod registry;
 mod signature;
-mod stack;
 mod store;
 mod unpack;
-mod usage;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub use artifact::{Place, RemoteFile};
-pub use boundary::set_panic_boundary;
-pub use collector::{Collector, Shortage};
+pub use artifact::{ArtifactSource, RemoteFile};
 pub use config::{Config, Credential, Limits, Mirror, Platform, Registry, Retries};
-pub use load::{LoadError, Offer};
+pub use garbage_collector::{Collector, Shortage};
+pub use gc_policy::{DiskSpace, Thresholds, Usage};
+pub use load::{ArchiveUpload, LoadError};
 pub use manifest::ImageDefaults;
-pub use pull::{Neighbour, PullError, save};
+pub use panic_boundary::set_panic_boundary;
+pub use pull::{LayerPeer, PullError, save};
 pub use reference::{Digest, Reference, ReferenceError};
 pub use registry::{RegistryError, credentials_for};
 pub use signature::SignatureRule;
-pub use store::{Collected, StoreError, StoredImage};
+pub use store::{GcResult, StoreError, StoredImage};
 pub use unpack::UnpackError;
-pub use usage::{DiskSpace, Thresholds, Usage};
 
 use leases::Leases;
 use locks::Locks;
@@ -137,7 +137,7 @@ impl Images {
         &self,
         reference: &Reference,
         platform: &Platform,
-        neighbours: &[Box<dyn Neighbour>],
+        neighbours: &[Box<dyn LayerPeer>],
     ) -> Result<ContainerImage, PullError> {
         let pull = Pull { neighbours: Some(neighbours), ..self.pulling(reference, platform) };
         Ok(self.image(reference.clone(), pull.run(None).await?))
@@ -156,7 +156,7 @@ impl Images {
     /// [`LoadError`]; no name has changed then, unless it is the disk's.
     pub async fn load(
         &self,
-        offer: Offer,
+        offer: ArchiveUpload,
         body: impl futures::Stream<Item = std::io::Result<bytes::Bytes>> + Unpin,
     ) -> Result<Vec<ContainerImage>, LoadError> {
         let taken = load::run(&self.inner, offer, body).await?;
@@ -192,7 +192,7 @@ impl Images {
     /// # Errors
     ///
     /// [`PullError::Registry`] if no place has it; the body ends with it if the download breaks too often.
-    pub async fn file(&self, place: &Place) -> Result<RemoteFile, PullError> {
+    pub async fn file(&self, place: &ArtifactSource) -> Result<RemoteFile, PullError> {
         artifact::open(&self.inner.config, place).await
     }
 
@@ -278,7 +278,7 @@ impl Images {
     pub async fn collect(
         &self,
         choose: impl FnOnce(&[StoredImage]) -> BTreeSet<Digest>,
-    ) -> Result<Collected, StoreError> {
+    ) -> Result<GcResult, StoreError> {
         let collected = {
             let leased = self.inner.leases.hold();
             let keep = choose(&self.inner.store.images()?);

@@ -20,15 +20,15 @@ use tokio::time::timeout;
 
 use crate::Inner;
 use crate::config::{Limits, Platform};
+use crate::gc_policy::DiskSpace;
+use crate::layer_stack::{LayerRejection, LayerStack};
 use crate::pull::{blocking, chain};
 use crate::reference::{Digest, Reference};
 use crate::signature::rule_for;
-use crate::stack::{Stack, Unusable};
 use crate::store::{ImageRecord, NameRecord, StoreError};
 use crate::unpack::UnpackError;
-use crate::usage::DiskSpace;
 use archive::Archive;
-use contents::{Found, Layer};
+use contents::{Layer, VerifiedImage};
 
 /// A sender that says nothing for so long is gone, and others wait behind it.
 const SILENCE: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ const MICROSECONDS_EACH: u64 = 10;
 
 /// An archive that is offered.
 #[derive(Clone, Debug)]
-pub struct Offer {
+pub struct ArchiveUpload {
     /// How long it is.
     pub bytes: u64,
     /// What its only image is to be called, instead of what the archive says.
@@ -73,7 +73,7 @@ pub enum LoadError {
 /// Takes an archive, one at a time. What does not fit is refused before `body` is read.
 pub(crate) async fn run(
     inner: &Arc<Inner>,
-    offer: Offer,
+    offer: ArchiveUpload,
     body: impl Stream<Item = io::Result<Bytes>> + Unpin,
 ) -> Result<Vec<(Reference, ImageRecord)>, LoadError> {
     let alone = Arc::clone(&inner.loading).lock_owned().await;
@@ -127,7 +127,7 @@ async fn receive(
 fn take(
     inner: &Inner,
     archive: &Archive,
-    offer: &Offer,
+    offer: &ArchiveUpload,
 ) -> Result<Vec<(Reference, ImageRecord)>, LoadError> {
     let (mut taken, mut leases) = (Vec::new(), Vec::new());
     for (name, entry) in contents::list(archive, offer)? {
@@ -161,10 +161,14 @@ fn check_signature(inner: &Inner, name: &Reference, image: &Digest) -> Result<()
     }
 }
 
-fn unpack_image(inner: &Inner, archive: &Archive, found: Found) -> Result<ImageRecord, LoadError> {
-    let Found { digest, manifest, config, size_bytes, layers, defaults } = found;
+fn unpack_image(
+    inner: &Inner,
+    archive: &Archive,
+    found: VerifiedImage,
+) -> Result<ImageRecord, LoadError> {
+    let VerifiedImage { digest, manifest, config, size_bytes, layers, defaults } = found;
     let diff_ids: Vec<Digest> = layers.iter().map(|layer| layer.diff_id.clone()).collect();
-    let stack = Stack::new(&inner.store, &diff_ids);
+    let stack = LayerStack::new(&inner.store, &diff_ids);
     let _layers = inner.leases.take(stack.ids());
     for (index, layer) in layers.iter().enumerate() {
         if !stack.has(index)? {
@@ -181,7 +185,7 @@ fn unpack_layer(
     inner: &Inner,
     archive: &Archive,
     layer: &Layer,
-    stack: &Stack,
+    stack: &LayerStack,
     index: usize,
 ) -> Result<(), LoadError> {
     if let Some(expected) = &layer.digest {
@@ -197,12 +201,14 @@ fn unpack_layer(
     let limits = Limits { layer_bytes: usual.layer_bytes.min(spare_bytes), ..usual };
     match stack.unpack(index, file, bytes, &limits) {
         Ok(actual) => verify("layer content (diff id)", &layer.diff_id, &actual),
-        Err(Unusable::Disk(source)) => Err(source.into()),
-        Err(Unusable::Layer(UnpackError::TooLarge(reason))) => Err(invalid(format!(
+        Err(LayerRejection::Disk(source)) => Err(source.into()),
+        Err(LayerRejection::Layer(UnpackError::TooLarge(reason))) => Err(invalid(format!(
             "{}: {reason}; the disk has {spare_bytes} bytes to spare",
             layer.path
         ))),
-        Err(Unusable::Layer(source)) => Err(invalid(format!("{}: {}", layer.path, chain(&source)))),
+        Err(LayerRejection::Layer(source)) => {
+            Err(invalid(format!("{}: {}", layer.path, chain(&source))))
+        }
     }
 }
 
@@ -252,7 +258,7 @@ mod tests {
             let limits = Limits { free_percent, ..Limits::default() };
             let images =
                 Images::open(folder.path(), Config { limits, ..Config::default() }).unwrap();
-            let stack = Stack::new(&images.inner.store, std::slice::from_ref(&layer.diff_id));
+            let stack = LayerStack::new(&images.inner.store, std::slice::from_ref(&layer.diff_id));
             unpack_layer(&images.inner, &archive, &layer, &stack, 0)
         };
         unpacked(0).unwrap();

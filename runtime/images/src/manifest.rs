@@ -92,14 +92,14 @@ impl Document {
     /// Reads a document by its content; a registry's word for its type is not needed. The error is for people.
     pub(crate) fn read(bytes: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
-        struct Shape {
+        struct RawDocument {
             #[serde(rename = "schemaVersion")]
             schema: Option<u32>,
             config: Option<serde::de::IgnoredAny>,
             manifests: Option<serde::de::IgnoredAny>,
             layers: Option<serde::de::IgnoredAny>,
         }
-        let shape: Shape =
+        let shape: RawDocument =
             serde_json::from_slice(bytes).map_err(|error| format!("it is no manifest: {error}"))?;
         let cannot_read = |error: serde_json::Error| format!("it cannot be read: {error}");
         // The manifest of an image without layers may omit the list.

@@ -3,7 +3,7 @@
 
 mod download;
 mod layer;
-mod neighbours;
+mod peer_to_peer;
 mod remote;
 mod resolve;
 mod save;
@@ -12,18 +12,18 @@ mod signatures;
 use thiserror::Error;
 
 use crate::config::{Config, Credential, Platform};
+use crate::layer_stack::{LAYERS_MAX, LayerStack};
 use crate::leases::Leases;
 use crate::locks::Locks;
 use crate::manifest::Descriptor;
 use crate::reference::{Digest, Reference};
 use crate::registry::{Endpoint, RegistryError};
-use crate::stack::{LAYERS_MAX, Stack};
 use crate::store::{ImageRecord, NameRecord, Store, StoreError};
 use crate::unpack::UnpackError;
 
-pub use neighbours::Neighbour;
-use remote::Remote;
-use resolve::Resolved;
+pub use peer_to_peer::LayerPeer;
+use remote::RemoteRepository;
+use resolve::ResolvedImage;
 pub use save::save;
 
 /// Manifests and indexes; the distribution specification asks registries to take 4 MiB.
@@ -134,7 +134,7 @@ pub(crate) struct Pull<'a> {
     pub(crate) reference: &'a Reference,
     pub(crate) platform: &'a Platform,
     /// Who is asked for layers first; `None` of an image that is neither borrowed nor lent.
-    pub(crate) neighbours: Option<&'a [Box<dyn Neighbour>]>,
+    pub(crate) neighbours: Option<&'a [Box<dyn LayerPeer>]>,
 }
 
 impl Pull<'_> {
@@ -147,7 +147,7 @@ impl Pull<'_> {
         let login_at = |endpoint: &Endpoint| credential.filter(|_| !endpoint.is_mirror());
         let is_cached =
             |endpoint: &Endpoint, image: &Digest| self.has_for(image, login_at(endpoint));
-        let mut remote = Remote::new(self.config, self.reference, credential)?;
+        let mut remote = RemoteRepository::new(self.config, self.reference, credential)?;
         let root = remote.root(&is_cached).await?;
         let _image = self.leases.take([&root.digest]);
         self.signed(&remote, &root.endpoint, &root.digest).await?;
@@ -172,15 +172,15 @@ impl Pull<'_> {
     /// Fetches the missing layers, then records and names the image.
     async fn store_image(
         &self,
-        remote: &Remote<'_>,
+        remote: &RemoteRepository<'_>,
         digest: Digest,
-        resolved: Resolved,
+        resolved: ResolvedImage,
     ) -> Result<ImageRecord, PullError> {
         let (layers, configuration) = (&resolved.manifest.layers, resolved.configuration);
         let _downloads = self.leases.take(layers.iter().map(|layer| &layer.digest));
         let diff_ids = configuration.rootfs.diff_ids;
         self.check(layers, &diff_ids)?;
-        let stack = Stack::new(self.store, &diff_ids);
+        let stack = LayerStack::new(self.store, &diff_ids);
         let _layers = self.leases.take(stack.ids());
         self.layers(remote, layers, &diff_ids, &stack).await?;
         let diff_ids =
@@ -264,7 +264,7 @@ impl Pull<'_> {
 
 /// Runs what blocks where it may.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(|| crate::boundary::run(work)).await {
+    match tokio::task::spawn_blocking(|| crate::panic_boundary::run(work)).await {
         Ok(value) => value.expect("blocking work on an image panicked"),
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),

@@ -8,7 +8,7 @@ mod error;
 mod keyring;
 mod transport;
 
-pub(crate) use endpoint::{Endpoint, Fetched};
+pub(crate) use endpoint::{BlobResponse, Endpoint};
 pub use error::RegistryError;
 pub use keyring::credentials_for;
 

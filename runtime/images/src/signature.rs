@@ -32,7 +32,7 @@ pub struct SignatureRule {
 /// A signature, and what it is of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Signature {
-    pub(crate) form: Form,
+    pub(crate) form: PayloadFormat,
     /// JSON.
     pub(crate) payload: String,
     /// ASN.1, in base64.
@@ -41,7 +41,7 @@ pub(crate) struct Signature {
 
 /// How a payload says which image it is of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Form {
+pub(crate) enum PayloadFormat {
     /// Under the tag `sha256-….sig`.
     Simple,
     /// In a bundle that refers to the image.
@@ -87,15 +87,15 @@ impl Signature {
         let payload =
             String::from_utf8(STANDARD.decode(envelope["payload"].as_str()?).ok()?).ok()?;
         let signature = envelope["signatures"][0]["sig"].as_str()?.to_owned();
-        Some(Self { form: Form::Statement, payload, signature })
+        Some(Self { form: PayloadFormat::Statement, payload, signature })
     }
 
     /// What was signed.
     fn message(&self) -> String {
         let payload = &self.payload;
         match self.form {
-            Form::Simple => payload.clone(),
-            Form::Statement => {
+            PayloadFormat::Simple => payload.clone(),
+            PayloadFormat::Statement => {
                 format!("DSSEv1 {} {STATEMENT} {} {payload}", STATEMENT.len(), payload.len())
             }
         }
@@ -104,12 +104,12 @@ impl Signature {
     fn is_of(&self, image: &Digest) -> bool {
         let said: Value = serde_json::from_str(&self.payload).unwrap_or_default();
         match self.form {
-            Form::Simple => {
+            PayloadFormat::Simple => {
                 let critical = &said["critical"];
                 critical["type"] == "cosign container image signature"
                     && critical["image"]["docker-manifest-digest"] == image.as_str()
             }
-            Form::Statement => {
+            PayloadFormat::Statement => {
                 let mut subjects = said["subject"].as_array().into_iter().flatten();
                 said["predicateType"] == SIGNS
                     && subjects.any(|subject| subject["digest"]["sha256"] == image.hex())
@@ -132,8 +132,11 @@ mod tests {
         let image = "sha256:53b9639b258ae3697dd7638ec7cd4e9f6945e9673a277e57dfba09c21848cb4f";
         let rule =
             SignatureRule { images: "*".to_owned(), keys: vec![STANDARD.decode(key).unwrap()] };
-        let simple =
-            Signature { form: Form::Simple, payload: payload.into(), signature: signature.into() };
+        let simple = Signature {
+            form: PayloadFormat::Simple,
+            payload: payload.into(),
+            signature: signature.into(),
+        };
         for signed in [simple, Signature::in_bundle(bundle).unwrap()] {
             assert!(rule.accepts(&signed, &image.parse().unwrap()), "{:?}", signed.form);
             assert!(!rule.accepts(&signed, &Digest::of(b"another")));

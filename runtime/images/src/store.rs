@@ -15,7 +15,7 @@
 //! ```
 
 mod access;
-mod sums;
+mod checksums;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -29,12 +29,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-use crate::leases::Leased;
+use crate::gc_policy::DiskSpace;
+use crate::leases::LeaseLock;
 use crate::manifest::ImageDefaults;
 use crate::reference::{Digest, Reference};
-use crate::usage::DiskSpace;
 
-pub(crate) use sums::ATTRIBUTE_BYTES_MAX;
+pub(crate) use checksums::ATTRIBUTE_BYTES_MAX;
 
 /// The folders in which all goes by a digest, and stays as long as an image needs that.
 const BY_DIGEST: [&str; 8] =
@@ -102,7 +102,7 @@ pub struct StoredImage {
 
 /// What a collection took away.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Collected {
+pub struct GcResult {
     /// Images forgotten.
     pub images: usize,
     /// Layers deleted.
@@ -114,7 +114,7 @@ pub(crate) struct Store {
     root: PathBuf,
     /// Makes temporary names.
     count: Arc<AtomicU64>,
-    seen: Arc<sums::Seen>,
+    seen: Arc<checksums::VerifiedLayers>,
 }
 
 impl Store {
@@ -237,9 +237,9 @@ impl Store {
     pub(crate) fn forget(
         &self,
         keep: &BTreeSet<Digest>,
-        leased: &Leased<'_>,
-    ) -> Result<Collected, StoreError> {
-        let mut collected = Collected::default();
+        leased: &LeaseLock<'_>,
+    ) -> Result<GcResult, StoreError> {
+        let mut collected = GcResult::default();
         let mut needed: BTreeSet<Digest> = leased.digests().cloned().collect();
         let stays = |digest: &Digest| keep.contains(digest) || needed.contains(digest);
         let (kept, gone): (Vec<_>, Vec<_>) =

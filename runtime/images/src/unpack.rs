@@ -8,7 +8,7 @@
 //! Formats: the OCI image specification's layer format, over POSIX pax and GNU tar.
 
 mod attributes;
-mod merged;
+mod merged_view;
 mod stream;
 mod tar;
 mod tree;
@@ -24,7 +24,7 @@ use thiserror::Error;
 
 use crate::config::Limits;
 use crate::reference::Digest;
-use stream::Counted;
+use stream::HashingReader;
 use tar::{Archive, Entry, Kind};
 use tree::Tree;
 
@@ -64,7 +64,7 @@ pub enum UnpackError {
 
 /// What came out of a layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Unpacked {
+pub(crate) struct UnpackedLayer {
     /// The digest of the uncompressed archive.
     pub(crate) diff_id: Digest,
     /// Bytes of the uncompressed archive.
@@ -81,12 +81,12 @@ pub(crate) fn unpack(
     target: &Path,
     lower: &[PathBuf],
     limits: &Limits,
-) -> Result<Unpacked, UnpackError> {
+) -> Result<UnpackedLayer, UnpackError> {
     let plain = stream::decompress(layer)?;
     let allowed = limits
         .layer_bytes
         .min(limits.ratio_from_bytes.max(compressed_bytes.saturating_mul(limits.ratio)));
-    let mut archive = Archive::new(Counted::new(plain, allowed));
+    let mut archive = Archive::new(HashingReader::new(plain, allowed));
     let result = extract(&mut archive, target, lower, limits);
     let source = archive.into_inner();
     if source.is_exhausted() {
@@ -101,7 +101,7 @@ pub(crate) fn unpack(
     }
     let depends_on_lower = result?;
     let (diff_id, bytes) = source.finish().map_err(|error| stream::read_error(error, allowed))?;
-    Ok(Unpacked { diff_id, bytes, depends_on_lower })
+    Ok(UnpackedLayer { diff_id, bytes, depends_on_lower })
 }
 
 fn extract<R: Read>(

@@ -36,10 +36,10 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+pub mod cgroup;
 pub mod client;
 mod config;
 pub mod frame;
-pub mod group;
 pub mod paths;
 pub mod record;
 mod status;

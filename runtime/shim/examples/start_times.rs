@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use podium_shim_protocol::cgroup::{self, Cgroup};
 use podium_shim_protocol::client::Client;
-use podium_shim_protocol::group::{self, ControlGroup};
 use podium_shim_protocol::{ContainerConfig, ContainerState, Event, PodConfig, paths, record};
 use serde_json::{Value, json};
 
@@ -44,12 +44,12 @@ fn main() -> Result {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
     mount(Some("tmpfs"), HOME, Some("tmpfs"), MsFlags::empty(), NONE)?;
-    mount(Some("tmpfs"), group::ROOT, Some("tmpfs"), MsFlags::empty(), NONE)?;
+    mount(Some("tmpfs"), cgroup::ROOT, Some("tmpfs"), MsFlags::empty(), NONE)?;
     let options = format!("{before},favordynmods");
-    mount(Some("cgroup2"), group::ROOT, Some("cgroup2"), MsFlags::empty(), Some(&*options))?;
+    mount(Some("cgroup2"), cgroup::ROOT, Some("cgroup2"), MsFlags::empty(), Some(&*options))?;
     let times = measure(&shim, rounds);
-    mount(NONE, group::ROOT, NONE, MsFlags::MS_REMOUNT, Some(&*before))?;
-    let (all, began) = (ControlGroup::at(GROUP), Instant::now());
+    mount(NONE, cgroup::ROOT, NONE, MsFlags::MS_REMOUNT, Some(&*before))?;
+    let (all, began) = (Cgroup::at(GROUP), Instant::now());
     all.kill()?;
     while !all.remove() && began.elapsed() < Duration::from_secs(10) {
         std::thread::park_timeout(REST);

@@ -21,8 +21,8 @@ pub(crate) struct Attachment {
     pub(crate) client: u64,
     /// Read from for the container; `None` after its end.
     pub(crate) stdin: Option<(u64, OwnedFd)>,
-    stdout: Outlet,
-    stderr: Outlet,
+    stdout: OutputSink,
+    stderr: OutputSink,
 }
 
 impl Attachment {
@@ -33,10 +33,10 @@ impl Attachment {
         stdout: OwnedFd,
         stderr: OwnedFd,
     ) -> Self {
-        Self { client, stdin, stdout: Outlet::new(stdout), stderr: Outlet::new(stderr) }
+        Self { client, stdin, stdout: OutputSink::new(stdout), stderr: OutputSink::new(stderr) }
     }
 
-    fn outlets(&mut self) -> [&mut Outlet; 2] {
+    fn outlets(&mut self) -> [&mut OutputSink; 2] {
         [&mut self.stdout, &mut self.stderr]
     }
 
@@ -55,7 +55,7 @@ impl Attachment {
 
     /// Gives the client what waits for it, as far as it takes it now.
     pub(crate) fn flush(&mut self) {
-        self.outlets().into_iter().for_each(Outlet::flush);
+        self.outlets().into_iter().for_each(OutputSink::flush);
     }
 
     /// Has the poll set tell when a client that is late can take more. True if it is late.
@@ -105,7 +105,7 @@ impl Attachment {
 
 /// Where a client reads an output, and what it has not taken yet.
 #[derive(Debug)]
-struct Outlet {
+struct OutputSink {
     fd: OwnedFd,
     waiting: Vec<u8>,
     /// Its number in the poll set, while something waits.
@@ -114,7 +114,7 @@ struct Outlet {
     taken_at: Instant,
 }
 
-impl Outlet {
+impl OutputSink {
     fn new(fd: OwnedFd) -> Self {
         Self { fd, waiting: Vec::new(), number: None, taken_at: Instant::now() }
     }

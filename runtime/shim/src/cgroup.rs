@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use podium_shim_protocol::Resources;
-use podium_shim_protocol::group::{self, ControlGroup};
+use podium_shim_protocol::cgroup::{self, Cgroup};
 use thiserror::Error;
 
 /// What pods' limits need.
@@ -43,15 +43,15 @@ pub(crate) enum CgroupError {
 
 /// A control group that exists.
 #[derive(Clone, Debug)]
-pub(crate) struct Group {
-    group: ControlGroup,
+pub(crate) struct ManagedCgroup {
+    group: Cgroup,
 }
 
-impl Group {
+impl ManagedCgroup {
     /// Makes the pod's group and its parents, and passes on every controller that is there.
     pub(crate) fn pod(cgroup: &str) -> Result<Self, CgroupError> {
         let names = cgroup.strip_prefix('/').ok_or_else(|| CgroupError::Path(cgroup.to_owned()))?;
-        let mut path = PathBuf::from(group::ROOT);
+        let mut path = PathBuf::from(cgroup::ROOT);
         for name in names.split('/') {
             if name.is_empty() || name == "." || name == ".." {
                 return Err(CgroupError::Path(cgroup.to_owned()));
@@ -61,7 +61,7 @@ impl Group {
             make(&path)?;
         }
         pass_controllers(&path);
-        Ok(Self { group: ControlGroup::at(cgroup) })
+        Ok(Self { group: Cgroup::at(cgroup) })
     }
 
     /// Makes a group below this one.
@@ -78,7 +78,7 @@ impl Group {
 
     /// The path as the OCI specification wants it: absolute below the mount.
     pub(crate) fn oci_path(&self) -> PathBuf {
-        Path::new("/").join(self.path().strip_prefix(group::ROOT).unwrap_or(self.path()))
+        Path::new("/").join(self.path().strip_prefix(cgroup::ROOT).unwrap_or(self.path()))
     }
 
     /// Moves the calling process here.

@@ -18,7 +18,7 @@ use podium_shim_protocol::{
 };
 
 use crate::attach::{Attachment, Input};
-use crate::cgroup::Group;
+use crate::cgroup::ManagedCgroup;
 use crate::failure;
 use crate::log::{Log, Stream};
 
@@ -30,13 +30,13 @@ const SIGNAL_LAST: i32 = 64;
 pub(crate) enum State {
     Created { pid: i32 },
     Running { pid: i32, started_at: WallTime },
-    Ending { pid: i32, started_at: Option<WallTime>, end: End, finished_at: WallTime },
+    Ending { pid: i32, started_at: Option<WallTime>, end: ProcessExit, finished_at: WallTime },
     Exited(ExitRecord),
 }
 
 /// How a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct End {
+pub(crate) struct ProcessExit {
     pub(crate) code: i32,
     pub(crate) signal: Option<i32>,
 }
@@ -51,7 +51,7 @@ pub(crate) struct Container {
     pub(crate) stdio: Stdio,
     pub(crate) state: State,
     created_at: WallTime,
-    pub(crate) group: Group,
+    pub(crate) group: ManagedCgroup,
     pub(crate) runtime: RuntimeContainer,
     pub(crate) log: Log,
     pub(crate) outputs: Vec<Output>,
@@ -74,7 +74,7 @@ impl Container {
     pub(crate) fn new(
         number: u64,
         config: ContainerConfig,
-        created: (i32, User, Group, RuntimeContainer),
+        created: (i32, User, ManagedCgroup, RuntimeContainer),
         log: Log,
         now: WallTime,
     ) -> Self {
@@ -144,7 +144,7 @@ impl Container {
     }
 
     /// The first process has ended; whatever is left of the container goes too.
-    pub(crate) fn first_process_ended(&mut self, end: End, now: WallTime) {
+    pub(crate) fn first_process_ended(&mut self, end: ProcessExit, now: WallTime) {
         let (pid, started_at) = match self.state {
             State::Created { pid } => (pid, None),
             State::Running { pid, started_at } => (pid, Some(started_at)),
@@ -208,10 +208,10 @@ fn is_readable(fd: &OwnedFd) -> bool {
 }
 
 /// Splits a wait status into exit code and signal, as shells count.
-pub(crate) fn end_of(status: rustix::process::WaitStatus) -> Option<End> {
+pub(crate) fn end_of(status: rustix::process::WaitStatus) -> Option<ProcessExit> {
     match (status.exit_status(), status.terminating_signal()) {
-        (Some(code), _) => Some(End { code, signal: None }),
-        (None, Some(signal)) => Some(End { code: 128 + signal, signal: Some(signal) }),
+        (Some(code), _) => Some(ProcessExit { code, signal: None }),
+        (None, Some(signal)) => Some(ProcessExit { code: 128 + signal, signal: Some(signal) }),
         (None, None) => None,
     }
 }

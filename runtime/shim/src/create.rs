@@ -16,23 +16,23 @@ use rustix::fs::{FileType, fchown, fstat};
 use rustix::process::Uid;
 use serde_json::Value;
 
-use crate::cgroup::{CgroupError, Group};
+use crate::cgroup::{CgroupError, ManagedCgroup};
 use crate::failure;
-use crate::founder::Namespace;
 use crate::identity::Identity;
 use crate::log::Stream;
+use crate::pause_process::Namespace;
 use crate::pod::{self, Pod};
 use crate::seccomp::Filter;
-use crate::spec::Parts;
+use crate::spec::SpecInputs;
 use crate::terminal::Console;
 use crate::workload::Workload;
-use crate::{capabilities, devices, leaks, rootfs, runtime_log, spec, staging, terminal};
+use crate::{capabilities, devices, fd_leaks, rootfs, runtime_log, spec, staging, terminal};
 
 /// What came into being.
-pub(crate) struct Created {
+pub(crate) struct CreatedContainer {
     pub(crate) pid: i32,
     pub(crate) user: User,
-    pub(crate) group: Group,
+    pub(crate) group: ManagedCgroup,
     pub(crate) runtime: RuntimeContainer,
     /// What the shim reads, each with the stream that it logs it as. All non-blocking.
     pub(crate) outputs: Vec<(Stream, OwnedFd)>,
@@ -43,11 +43,11 @@ pub(crate) struct Created {
 }
 
 /// The files of one container.
-pub(crate) struct Folder {
+pub(crate) struct ContainerDir {
     path: PathBuf,
 }
 
-impl Folder {
+impl ContainerDir {
     pub(crate) fn of(pod: &Pod, id: &str) -> Self {
         Self { path: paths::container(&pod.dir, id) }
     }
@@ -103,11 +103,11 @@ pub(crate) fn create(
     pod: &Pod,
     config: &ContainerConfig,
     processes: Option<&Namespace>,
-    leftovers: &mut Vec<Group>,
-) -> Result<Created, Failure> {
+    leftovers: &mut Vec<ManagedCgroup>,
+) -> Result<CreatedContainer, Failure> {
     check(pod, config)?;
     pod.configure_interfaces().map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?;
-    let folder = Folder::of(pod, &config.id);
+    let folder = ContainerDir::of(pod, &config.id);
     let mut group = None;
     build(pod, config, processes, &folder, &mut group).inspect_err(|_| {
         if let Some(group) = group {
@@ -178,9 +178,9 @@ fn build(
     pod: &Pod,
     config: &ContainerConfig,
     processes: Option<&Namespace>,
-    folder: &Folder,
-    made_group: &mut Option<Group>,
-) -> Result<Created, Failure> {
+    folder: &ContainerDir,
+    made_group: &mut Option<ManagedCgroup>,
+) -> Result<CreatedContainer, Failure> {
     let system = |error: &io::Error| failure::of(FailureKind::System, error);
     let root = folder.root();
     let (mounts, identity) = filesystem::prepare(pod, config, folder)?;
@@ -199,7 +199,7 @@ fn build(
         made_group.insert(pod.group.child(&config.id).map_err(|error| group_failure(&error))?);
     group.limit(&config.resources, true).map_err(|error| group_failure(&error))?;
     let nodes = grant_devices(pod, config, &identity, group)?;
-    let value = spec::build(&Parts {
+    let value = spec::build(&SpecInputs {
         pod: &pod.config,
         container: config,
         root: &root,
@@ -226,7 +226,7 @@ fn grant_devices(
     pod: &Pod,
     config: &ContainerConfig,
     identity: &Identity,
-    group: &Group,
+    group: &ManagedCgroup,
 ) -> Result<Vec<devices::Node>, Failure> {
     let given = config.devices.iter().map(|it| devices::given(it, identity.uid, identity.gid));
     let mut nodes = given
@@ -246,7 +246,11 @@ fn grant_devices(
     Ok(nodes)
 }
 
-fn write_specification(folder: &Folder, spec: &Value, filter: Option<&Filter>) -> io::Result<()> {
+fn write_specification(
+    folder: &ContainerDir,
+    spec: &Value,
+    filter: Option<&Filter>,
+) -> io::Result<()> {
     fs::write(folder.specification(), serde_json::to_vec(spec)?)?;
     filter.map_or(Ok(()), |filter| filter.write(&folder.filter()))
 }
@@ -255,9 +259,9 @@ fn run(
     pod: &Pod,
     config: &ContainerConfig,
     filter: Option<Filter>,
-    group: Group,
+    group: ManagedCgroup,
     identity: Identity,
-) -> Result<Created, Failure> {
+) -> Result<CreatedContainer, Failure> {
     let uid = pod.host_id(identity.uid);
     let runtime = |error: &dyn std::error::Error| failure::of_runtime(error);
     let system = |error: &io::Error| failure::of(FailureKind::System, error);
@@ -281,9 +285,9 @@ fn run(
         outputs = pipes.outputs;
         input = pipes.input;
     }
-    let folder = Folder::of(pod, &config.id);
+    let folder = ContainerDir::of(pod, &config.id);
     let first = builder.as_init(folder.path()).with_systemd(false).with_detach(true);
-    let (built, cause) = runtime_log::capture(|| leaks::closed_on_failure(|| first.build()))
+    let (built, cause) = runtime_log::capture(|| fd_leaks::closed_on_failure(|| first.build()))
         .map_err(|error| system(&error))?;
     // libcontainer gives the shim itself the container's score on the way.
     pod::set_oom_score(pod.config.resources.oom_score_adj.unwrap_or(0));
@@ -313,7 +317,15 @@ fn run(
         terminal = Some(master);
     }
     let user = User { uid: identity.uid, gid: identity.gid, groups: identity.groups };
-    Ok(Created { pid: pid.as_raw(), user, group, runtime: container, outputs, input, terminal })
+    Ok(CreatedContainer {
+        pid: pid.as_raw(),
+        user,
+        group,
+        runtime: container,
+        outputs,
+        input,
+        terminal,
+    })
 }
 
 /// The standard streams of a container without a terminal.

@@ -28,9 +28,9 @@ use oci_spec::runtime::{Process, Spec};
 use podium_shim_protocol::{ExecConfig, Failure, FailureKind};
 use rustix::process::{PidfdFlags, pidfd_open};
 
-use crate::cgroup::Group;
-use crate::create::{self, Folder};
-use crate::founder::fork;
+use crate::cgroup::ManagedCgroup;
+use crate::create::{self, ContainerDir};
+use crate::pause_process::fork;
 use crate::pod::{self, Pod};
 use crate::seccomp::Filter;
 use crate::workload::Workload;
@@ -43,7 +43,7 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 /// A process that was started, and its terminal's master side if it has one.
-pub(crate) struct Started {
+pub(crate) struct StartedProcess {
     pub(crate) pid: i32,
     pub(crate) terminal: Option<OwnedFd>,
 }
@@ -54,7 +54,7 @@ pub(crate) fn start(
     first: i32,
     config: &ExecConfig,
     stdio: Vec<OwnedFd>,
-) -> Result<Started, Failure> {
+) -> Result<StartedProcess, Failure> {
     if config.args.is_empty() {
         return Err(failure::new(FailureKind::CannotExecute, "no command specified"));
     }
@@ -62,33 +62,33 @@ pub(crate) fn start(
         let message = "exec needs three descriptors or a terminal";
         return Err(failure::new(FailureKind::InvalidConfig, message));
     }
-    let started = Guest::of(pod, first, config).and_then(|guest| {
+    let started = ExecProcess::of(pod, first, config).and_then(|guest| {
         if config.terminal.is_some() {
             return guest.start_with_terminal();
         }
         for end in &stdio {
             create::give(end.as_fd(), pod.host_id(guest.process.user().uid()))?;
         }
-        Ok(Started { pid: guest.start([&stdio[0], &stdio[1], &stdio[2]])?, terminal: None })
+        Ok(StartedProcess { pid: guest.start([&stdio[0], &stdio[1], &stdio[2]])?, terminal: None })
     });
     started.map_err(|error| failure::of_runtime(&*error))
 }
 
 /// A process that is to be: the container's own, with other arguments.
-struct Guest {
+struct ExecProcess {
     process: Process,
     /// The container's, with that process.
     spec: Spec,
     workload: Workload,
-    group: Group,
+    group: ManagedCgroup,
     /// The container's first process, and which of its namespaces are not the shim's.
     first: OwnedFd,
     namespaces: CloneFlags,
 }
 
-impl Guest {
+impl ExecProcess {
     fn of(pod: &Pod, first: i32, config: &ExecConfig) -> Outcome<Self> {
-        let folder = Folder::of(pod, &config.container);
+        let folder = ContainerDir::of(pod, &config.container);
         let mut spec: Spec = serde_json::from_slice(&std::fs::read(folder.specification())?)?;
         let mut process = spec.process().clone().ok_or("the container has no process")?;
         process.set_args(Some(config.args.clone())).set_terminal(Some(config.terminal.is_some()));
@@ -117,10 +117,10 @@ impl Guest {
     }
 
     /// Until the process has opened its terminal, its standard streams are the socket by which it sends the master side.
-    fn start_with_terminal(&self) -> Outcome<Started> {
+    fn start_with_terminal(&self) -> Outcome<StartedProcess> {
         let (ours, theirs) = UnixStream::pair()?;
         let pid = self.start([&OwnedFd::from(theirs); 3])?;
-        Ok(Started { pid, terminal: Some(terminal::receive(&ours)?) })
+        Ok(StartedProcess { pid, terminal: Some(terminal::receive(&ours)?) })
     }
 
     fn start(&self, stdio: [&OwnedFd; 3]) -> Outcome<i32> {
@@ -162,7 +162,7 @@ impl Guest {
         nix::unistd::setgroups(&groups.collect::<Vec<_>>())?;
         kernel.set_id(user.uid().into(), user.gid().into())?;
         // The path is the container's work, and links in `/proc` lead out of it.
-        crate::inside::Inside::open("/".as_ref())?
+        crate::confined_root::ConfinedRoot::open("/".as_ref())?
             .go_to(process.cwd())
             .map_err(|error| format!("cannot change to workingDir {:?}: {error}", process.cwd()))?;
         let capabilities = process.capabilities().as_ref().ok_or("no capabilities are named")?;

@@ -5,7 +5,7 @@ use std::io;
 use podium_shim_protocol::RunAs;
 use thiserror::Error;
 
-use crate::inside::Inside;
+use crate::confined_root::ConfinedRoot;
 
 /// A process's user and groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ struct GroupLine<'a> {
 }
 
 /// Decides the identity for a container whose root is `root`.
-pub(crate) fn decide(root: &Inside, run_as: &RunAs) -> Result<Identity, IdentityError> {
+pub(crate) fn decide(root: &ConfinedRoot, run_as: &RunAs) -> Result<Identity, IdentityError> {
     let passwd = root.read("/etc/passwd")?.unwrap_or_default();
     let group = root.read("/etc/group")?.unwrap_or_default();
     let users: Vec<Passwd<'_>> = passwd.lines().filter_map(passwd_line).collect();
@@ -155,7 +155,7 @@ mod tests {
 
     fn of(run_as: &RunAs) -> Result<Identity, IdentityError> {
         let root = root();
-        decide(&Inside::open(root.path()).unwrap(), run_as)
+        decide(&ConfinedRoot::open(root.path()).unwrap(), run_as)
     }
 
     fn image_user(user: &str) -> RunAs {
@@ -221,7 +221,8 @@ mod tests {
             b"#off:x:1:app\n\xff\n\ton:x:2:a, app \r\nbare:x:3",
         )
         .unwrap();
-        let of = |user| decide(&Inside::open(root.path()).unwrap(), &image_user(user)).unwrap();
+        let of =
+            |user| decide(&ConfinedRoot::open(root.path()).unwrap(), &image_user(user)).unwrap();
         for user in ["app", "7", "app:"] {
             assert_eq!(
                 of(user),

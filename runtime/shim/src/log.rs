@@ -29,13 +29,13 @@ pub(crate) struct Log {
     /// `None` before the first successful open, and while it fails.
     file: Option<File>,
     size: u64,
-    lost: Lost,
+    lost: DroppedOutput,
     entries: Vec<u8>,
 }
 
 /// Output that could not be written.
 #[derive(Debug, Default)]
-struct Lost {
+struct DroppedOutput {
     /// Since the container was made.
     total_bytes: u64,
     /// Not yet mentioned in the log, and why.
@@ -45,8 +45,14 @@ struct Lost {
 impl Log {
     /// A log at `path`. Folder and file are made at the first write if they cannot be made now.
     pub(crate) fn open(path: PathBuf, limits: LogLimits) -> Self {
-        let mut log =
-            Self { path, limits, file: None, size: 0, lost: Lost::default(), entries: Vec::new() };
+        let mut log = Self {
+            path,
+            limits,
+            file: None,
+            size: 0,
+            lost: DroppedOutput::default(),
+            entries: Vec::new(),
+        };
         // A failure is met again, and counted, when there is something to write.
         let _ = log.file();
         log

@@ -4,7 +4,7 @@
 //! the missing target; libcontainer fails. [`MountTree`] models the container's future mount table, so that libcontainer only gets
 //! destinations that exist and contain no symlink.
 //!
-//! Other containers may change a volume meanwhile. That can fail the start, but every lookup stays in its volume ([`Inside`]).
+//! Other containers may change a volume meanwhile. That can fail the start, but every lookup stays in its volume ([`ConfinedRoot`]).
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -15,7 +15,7 @@ use podium_shim_protocol::Mount;
 use rustix::io::Errno;
 use thiserror::Error;
 
-use crate::inside::Inside;
+use crate::confined_root::ConfinedRoot;
 
 /// Where libcontainer mounts kernel filesystems. It creates the mount points below them itself.
 pub(crate) const KERNEL_MOUNTS: [&str; 3] = ["/proc", "/dev", "/sys"];
@@ -41,15 +41,15 @@ pub(crate) enum MountPointError {
 /// The mounts of a container that does not exist yet.
 pub(crate) struct MountTree {
     /// Destinations in mount order. Kernel filesystems have no content here.
-    mounts: Vec<(PathBuf, Option<Inside>)>,
+    mounts: Vec<(PathBuf, Option<ConfinedRoot>)>,
 }
 
 impl MountTree {
     /// The root filesystem, the kernel filesystems and the pod's `/dev/shm`.
     pub(crate) fn new(root: &Path, shm: &Path) -> io::Result<Self> {
-        let mut mounts = vec![(PathBuf::from("/"), Some(Inside::open(root)?))];
+        let mut mounts = vec![(PathBuf::from("/"), Some(ConfinedRoot::open(root)?))];
         mounts.extend(KERNEL_MOUNTS.map(|path| (PathBuf::from(path), None)));
-        mounts.push((PathBuf::from("/dev/shm"), Some(Inside::open(shm)?)));
+        mounts.push((PathBuf::from("/dev/shm"), Some(ConfinedRoot::open(shm)?)));
         Ok(Self { mounts })
     }
 
@@ -57,7 +57,7 @@ impl MountTree {
     pub(crate) fn add(
         &mut self,
         destination: &str,
-        source: Inside,
+        source: ConfinedRoot,
     ) -> Result<String, MountPointError> {
         let path = self.resolve(Path::new(destination))?;
         let resolved = path.to_str().ok_or_else(|| io::Error::from(Errno::ILSEQ))?.to_owned();
@@ -123,7 +123,7 @@ impl MountTree {
     }
 
     /// The topmost mount that holds a resolved path, and the path relative to it. `None` in a kernel filesystem.
-    fn locate<'a>(&self, path: &'a Path) -> Option<(&Inside, &'a Path)> {
+    fn locate<'a>(&self, path: &'a Path) -> Option<(&ConfinedRoot, &'a Path)> {
         let mut mounts = self.mounts.iter().rev();
         let (content, rest) =
             mounts.find_map(|(at, content)| Some((content, path.strip_prefix(at).ok()?)))?;

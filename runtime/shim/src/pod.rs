@@ -12,12 +12,12 @@ use podium_shim_protocol::{PodConfig, paths, record};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use thiserror::Error;
 
-use crate::cgroup::{CgroupError, Group};
-use crate::founder::{Founder, Namespace};
+use crate::cgroup::{CgroupError, ManagedCgroup};
 use crate::loopback;
+use crate::pause_process::{Namespace, PauseProcess};
 use crate::seccomp::Filter;
 use crate::sysctl::{self, Stage};
-use crate::users::Users;
+use crate::user_namespace::UserNamespace;
 
 /// The usual size of a pod's `/dev/shm`, Docker's since ever.
 const SHM_BYTES_DEFAULT: u64 = 64 << 20;
@@ -68,12 +68,12 @@ impl From<CgroupError> for SetUpError {
 pub(crate) struct Pod {
     pub(crate) dir: PathBuf,
     pub(crate) config: PodConfig,
-    pub(crate) group: Group,
+    pub(crate) group: ManagedCgroup,
     /// What containers get as `/dev/shm`.
     pub(crate) shm: PathBuf,
-    pub(crate) users: Option<Users>,
+    pub(crate) users: Option<UserNamespace>,
     /// Process 1 of containers that share their processes.
-    pub(crate) founder: Option<Founder>,
+    pub(crate) founder: Option<PauseProcess>,
     interfaces_configured: Cell<bool>,
 }
 
@@ -103,7 +103,7 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
     let path = paths::pod_config(dir);
     let config: PodConfig = record::read(&path)?.ok_or(SetUpError::NoConfig(path))?;
     check(&config)?;
-    let group = Group::pod(&config.cgroup)?;
+    let group = ManagedCgroup::pod(&config.cgroup)?;
     group.limit(&config.resources, false)?;
     group.child("shim")?.enter()?;
     if let Some(adjustment) = config.resources.oom_score_adj {
@@ -153,7 +153,7 @@ fn check(config: &PodConfig) -> Result<(), SetUpError> {
 }
 
 /// Starts a founder if the pod needs one. It sets the sysctls, since some are only for the root of the pod's user namespace.
-fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<Founder>> {
+fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
     let mut flags = CloneFlags::empty();
     flags.set(CloneFlags::CLONE_NEWPID, config.shared_pid);
     if config.first_host_id.is_some() {
@@ -164,18 +164,18 @@ fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<Founder>> {
         return Ok(None);
     }
     let filter = Filter::of(&BTreeSet::new(), &dir.join(&config.filter_dir))?;
-    Founder::start(flags, &filter, || {
+    PauseProcess::start(flags, &filter, || {
         sysctl::apply(config, Stage::Namespaces).map_err(io::Error::other)
     })
     .map(Some)
 }
 
 /// Enters what was made with a user namespace, but not that itself.
-fn join(founder: &Founder, first_host_id: u32) -> io::Result<Users> {
+fn join(founder: &PauseProcess, first_host_id: u32) -> io::Result<UserNamespace> {
     for kind in ["net", "uts", "ipc"] {
         setns(Namespace::of(founder.pid, kind)?.0, CloneFlags::empty())?;
     }
-    Users::map(founder.pid, first_host_id)
+    UserNamespace::map(founder.pid, first_host_id)
 }
 
 fn failed(action: impl Into<String>) -> impl FnOnce(io::Error) -> SetUpError {

@@ -17,9 +17,9 @@ use podium_shim_protocol::{Event, ExecExit, PodStatus, Reply, paths, record};
 use rustix::event::epoll::EventFlags;
 use rustix::process::{WaitOptions, wait};
 
-use crate::cgroup::Group;
+use crate::cgroup::ManagedCgroup;
 use crate::client::{Client, Mode};
-use crate::container::{Container, End, State, end_of};
+use crate::container::{Container, ProcessExit, State, end_of};
 use crate::log::Stream;
 use crate::pod::Pod;
 use crate::poll::{Poll, Source};
@@ -44,7 +44,7 @@ pub(crate) struct Server {
     clients: BTreeMap<u64, Client>,
     containers: Vec<Container>,
     /// Groups of removed containers that the kernel did not let go at once.
-    leftovers: Vec<Group>,
+    leftovers: Vec<ManagedCgroup>,
     buffer: Vec<u8>,
     ending: bool,
 }
@@ -203,7 +203,7 @@ impl Server {
         }
     }
 
-    fn process_ended(&mut self, pid: i32, end: End) {
+    fn process_ended(&mut self, pid: i32, end: ProcessExit) {
         // It ends after all other processes of its namespace, and no new one can be made there: the pod needs another shim.
         self.ending |= self.pod.founder.as_ref().is_some_and(|founder| founder.pid == pid);
         let now = time::now();

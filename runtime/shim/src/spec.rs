@@ -52,7 +52,7 @@ const DEV_ENTRIES: [&str; 12] = [
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// What the specification is made of, besides the configuration.
-pub(crate) struct Parts<'a> {
+pub(crate) struct SpecInputs<'a> {
     pub(crate) pod: &'a PodConfig,
     /// Its mounts are in mount order, with staged sources and resolved destinations.
     pub(crate) container: &'a ContainerConfig,
@@ -73,7 +73,7 @@ pub(crate) struct Parts<'a> {
 }
 
 /// The whole specification.
-pub(crate) fn build(parts: &Parts<'_>) -> Value {
+pub(crate) fn build(parts: &SpecInputs<'_>) -> Value {
     let security = &parts.container.security;
     let mut linux = json!({
         "namespaces": namespaces(parts),
@@ -140,7 +140,7 @@ fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
     }
 }
 
-fn namespaces(parts: &Parts<'_>) -> Vec<Value> {
+fn namespaces(parts: &SpecInputs<'_>) -> Vec<Value> {
     let mut all = vec![json!({ "type": "mount" }), json!({ "type": "cgroup" })];
     if let Some(path) = &parts.processes {
         all.push(json!({ "type": "pid", "path": path }));
@@ -156,7 +156,7 @@ fn root_propagation(container: &ContainerConfig) -> &'static str {
     if both { "shared" } else { "slave" }
 }
 
-fn process(parts: &Parts<'_>) -> Value {
+fn process(parts: &SpecInputs<'_>) -> Value {
     let container = parts.container;
     let identity = parts.identity;
     let names: Vec<String> = parts.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
@@ -184,7 +184,7 @@ fn process(parts: &Parts<'_>) -> Value {
     process
 }
 
-fn environment(parts: &Parts<'_>) -> Vec<String> {
+fn environment(parts: &SpecInputs<'_>) -> Vec<String> {
     let container = parts.container;
     // As in runc, an empty HOME counts as unset.
     let given = || container.env.iter().filter(|(name, value)| name != "HOME" || !value.is_empty());
@@ -207,7 +207,7 @@ fn environment(parts: &Parts<'_>) -> Vec<String> {
 }
 
 /// The kernel's filesystems, then the container's own mounts.
-fn mounts(parts: &Parts<'_>) -> Vec<Value> {
+fn mounts(parts: &SpecInputs<'_>) -> Vec<Value> {
     let container = parts.container;
     let points = container.mounts.iter().map(|own| json!(mount_point(container, &own.destination)));
     let points: Vec<Value> = points.collect();
@@ -228,7 +228,7 @@ fn mounts(parts: &Parts<'_>) -> Vec<Value> {
     mounts
 }
 
-fn kernel_mounts(parts: &Parts<'_>) -> Vec<Value> {
+fn kernel_mounts(parts: &SpecInputs<'_>) -> Vec<Value> {
     let access = if parts.container.security.privileged { "rw" } else { "ro" };
     let sysfs_access = if native::is_native() { "ro" } else { access };
     let one = |destination: &str, kind: &str, source: &str, options: &[&str]| json!({ "destination": destination, "type": kind, "source": source, "options": options });
@@ -269,7 +269,7 @@ mod tests {
 
     fn spec(pod: &PodConfig, container: &ContainerConfig) -> Value {
         let identity = Identity { uid: 7, gid: 8, groups: vec![8, 9], home: "/home/me".to_owned() };
-        let value = build(&Parts {
+        let value = build(&SpecInputs {
             pod,
             container,
             root: Path::new("/r"),

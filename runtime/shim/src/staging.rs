@@ -23,10 +23,10 @@ use rustix::mount::{
 };
 use thiserror::Error;
 
-use crate::founder::Namespace;
-use crate::inside::Inside;
+use crate::confined_root::ConfinedRoot;
+use crate::pause_process::Namespace;
 use crate::rootfs::{self, RootError};
-use crate::users::Users;
+use crate::user_namespace::UserNamespace;
 
 /// How often a look-up is repeated that the kernel broke off since something was renamed under it. Whoever renames without a pause
 /// only keeps his own pod from starting.
@@ -68,8 +68,8 @@ fn failed<E: Into<io::Error>>(action: &'static str, path: &Path) -> impl FnOnce(
 pub(crate) fn stage(
     mount: &Mount,
     point: &Path,
-    users: Option<&Users>,
-) -> Result<Inside, StagingError> {
+    users: Option<&UserNamespace>,
+) -> Result<ConfinedRoot, StagingError> {
     if mount.layers.is_empty() {
         return bind(mount, point, users);
     }
@@ -100,7 +100,7 @@ pub(crate) fn set_attributes(
 pub(crate) fn layers(
     layers: &[String],
     point: &Path,
-    users: Option<&Users>,
+    users: Option<&UserNamespace>,
 ) -> Result<Vec<PathBuf>, StagingError> {
     if users.is_none() {
         return Ok(layers.iter().map(PathBuf::from).collect());
@@ -114,7 +114,11 @@ pub(crate) fn layers(
 }
 
 /// Mounts an image beside `point`, and says where.
-fn stack(image: &[String], point: &Path, users: Option<&Users>) -> Result<PathBuf, StagingError> {
+fn stack(
+    image: &[String],
+    point: &Path,
+    users: Option<&UserNamespace>,
+) -> Result<PathBuf, StagingError> {
     let whole = point.with_extension("image");
     fs::create_dir_all(&whole).map_err(failed("make", &whole))?;
     let mut layers = layers(image, point, users)?;
@@ -193,7 +197,11 @@ fn open_below(folder: &OwnedFd, path: &Path, flags: OFlags) -> Result<OwnedFd, E
 }
 
 /// Mounts a source by its descriptor, with everything that is mounted below it.
-fn bind(mount: &Mount, point: &Path, users: Option<&Users>) -> Result<Inside, StagingError> {
+fn bind(
+    mount: &Mount,
+    point: &Path,
+    users: Option<&UserNamespace>,
+) -> Result<ConfinedRoot, StagingError> {
     let source = find(mount)?;
     let kind = FileType::from_raw_mode(
         fstat(&source).map_err(failed("look at the source of", point))?.st_mode,
@@ -216,7 +224,7 @@ fn bind(mount: &Mount, point: &Path, users: Option<&Users>) -> Result<Inside, St
     move_mount(&tree, "", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(failed("mount the source of", point))?;
     let content =
-        Inside::from(if mount.read_only && mount.allow_mount_points { source } else { tree });
+        ConfinedRoot::from(if mount.read_only && mount.allow_mount_points { source } else { tree });
     // The shim's namespace receives what is mounted on the node later, and a bind mount passes that on.
     let heard_by = match mount.propagation {
         Propagation::Private => MountPropagationFlags::PRIVATE,

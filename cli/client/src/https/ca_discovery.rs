@@ -1,4 +1,4 @@
-//! Learning a cluster's authority from a node, with the token alone (see `podium_init::authority`).
+//! Learning a cluster's authority from a node, with the token alone (see `podium_init::ca_discovery`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use podium_init::authority;
+use podium_init::ca_discovery;
 use ring::{digest, hmac};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 
-use super::{Https, builder};
+use super::{HttpsClient, builder};
 
 /// PEM of the authority of the cluster that `token` belongs to, from the node at `address`.
 ///
@@ -23,13 +23,13 @@ use super::{Https, builder};
 pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<String> {
     let config =
         builder()?.dangerous().with_custom_certificate_verifier(any_server()).with_no_client_auth();
-    let https = Https::with_config(address, "podium", config)?;
-    let mut nonce = [0; authority::NONCE_BYTES];
+    let https = HttpsClient::with_config(address, "podium", config)?;
+    let mut nonce = [0; ca_discovery::NONCE_BYTES];
     getrandom::fill(&mut nonce)?;
     let path = format!(
         "{}?{}={}",
-        authority::PATH,
-        authority::NONCE_PARAMETER,
+        ca_discovery::PATH,
+        ca_discovery::NONCE_PARAMETER,
         URL_SAFE_NO_PAD.encode(nonce)
     );
     let (shown, answer) = https.exchange(&path)?;
@@ -37,11 +37,11 @@ pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<St
     let field = |name: &str| {
         answer.get(name).and_then(|it| it.as_str()).with_context(|| format!("no {name}"))
     };
-    let pem = field(authority::CERTIFICATE_FIELD)?;
+    let pem = field(ca_discovery::CERTIFICATE_FIELD)?;
     let certificate =
         CertificateDer::from_pem_slice(pem.as_bytes()).context("the authority's certificate")?;
-    let proof = URL_SAFE_NO_PAD.decode(field(authority::PROOF_FIELD)?).context("the proof")?;
-    let statement = authority::statement(&nonce, &sha256(&shown)?, &sha256(&certificate)?);
+    let proof = URL_SAFE_NO_PAD.decode(field(ca_discovery::PROOF_FIELD)?).context("the proof")?;
+    let statement = ca_discovery::statement(&nonce, &sha256(&shown)?, &sha256(&certificate)?);
     if hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, token), &statement, &proof).is_err() {
         bail!(
             "{address} does not hold this cluster's token: it is another cluster's node, or somebody in between"
@@ -53,7 +53,7 @@ pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<St
 /// Takes any certificate from a server that holds its key.
 #[must_use]
 fn any_server() -> Arc<dyn ServerCertVerifier> {
-    Arc::new(Unverified(Arc::new(rustls::crypto::ring::default_provider())))
+    Arc::new(UnverifiedServer(Arc::new(rustls::crypto::ring::default_provider())))
 }
 
 fn sha256(bytes: &[u8]) -> anyhow::Result<[u8; 32]> {
@@ -62,9 +62,9 @@ fn sha256(bytes: &[u8]) -> anyhow::Result<[u8; 32]> {
 
 /// Takes any certificate, but only from a server that holds its key: who that server is, the proof tells.
 #[derive(Debug)]
-struct Unverified(Arc<CryptoProvider>);
+struct UnverifiedServer(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Unverified {
+impl ServerCertVerifier for UnverifiedServer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

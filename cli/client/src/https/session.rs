@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
-use super::{ANSWER_DEADLINE, Answer, Https};
+use super::{ANSWER_DEADLINE, HttpResponse, HttpsClient};
 
 /// A connection that is kept open between requests.
 pub struct Session {
@@ -21,7 +21,7 @@ pub struct Session {
 
 /// Ends a [`Session`] from another thread: what waits for an answer gets an error.
 #[derive(Debug)]
-pub struct Breaker(TcpStream);
+pub struct AbortHandle(TcpStream);
 
 /// The events of a watch, or the lines of a log.
 pub struct Events {
@@ -29,7 +29,7 @@ pub struct Events {
     chunk_bytes: usize,
 }
 
-impl Https {
+impl HttpsClient {
     /// Opens a connection.
     ///
     /// # Errors
@@ -46,7 +46,7 @@ impl Https {
     /// sent no request.
     ///
     /// # Errors
-    /// As [`Https::session`].
+    /// As [`HttpsClient::session`].
     pub fn session_within(&self, limit: Duration) -> anyhow::Result<Session> {
         let mut session = self.session()?;
         let StreamOwned { conn, sock } = session.stream.get_mut();
@@ -59,7 +59,7 @@ impl Https {
     }
 }
 
-impl Breaker {
+impl AbortHandle {
     /// Ends the session.
     pub fn end(self) {
         // What has ended already is not connected any more.
@@ -83,15 +83,20 @@ impl Session {
     ///
     /// # Errors
     /// The process has too many open files.
-    pub fn breaker(&self) -> anyhow::Result<Breaker> {
-        Ok(Breaker(self.stream.get_ref().sock.try_clone()?))
+    pub fn breaker(&self) -> anyhow::Result<AbortHandle> {
+        Ok(AbortHandle(self.stream.get_ref().sock.try_clone()?))
     }
 
     /// Sends one request with a JSON body and waits for its answer.
     ///
     /// # Errors
     /// The connection ended before the answer did: the request may have been carried out or not.
-    pub fn request(&mut self, method: &str, path: &str, body: &Value) -> anyhow::Result<Answer> {
+    pub fn request(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<HttpResponse> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.send(method, path, &body)?;
         self.answer()
@@ -111,7 +116,7 @@ impl Session {
     ///
     /// # Errors
     /// The connection ended before the answer did.
-    pub fn answer(&mut self) -> anyhow::Result<Answer> {
+    pub fn answer(&mut self) -> anyhow::Result<HttpResponse> {
         let (status, framing) = self.head()?;
         self.body(status, framing)
     }
@@ -120,14 +125,14 @@ impl Session {
     ///
     /// # Errors
     /// The connection ended before the answer began.
-    pub fn events(mut self) -> anyhow::Result<Result<Events, Answer>> {
+    pub fn events(mut self) -> anyhow::Result<Result<Events, HttpResponse>> {
         match self.head()? {
             (200, None) => Ok(Ok(Events { session: self, chunk_bytes: 0 })),
             (status, framing) => self.body(status, framing).map(Err),
         }
     }
 
-    fn body(&mut self, status: u16, framing: Option<usize>) -> anyhow::Result<Answer> {
+    fn body(&mut self, status: u16, framing: Option<usize>) -> anyhow::Result<HttpResponse> {
         self.bear(framing.unwrap_or_default())?;
         let mut bytes = vec![0; framing.unwrap_or_default()];
         self.stream.read_exact(&mut bytes)?;
@@ -141,7 +146,7 @@ impl Session {
             }
             self.line()?;
         }
-        Ok(Answer { status, body: bytes })
+        Ok(HttpResponse { status, body: bytes })
     }
 
     /// Starts a watch. An answer other than 200 is the inner error.
@@ -207,7 +212,7 @@ impl Events {
     ///
     /// # Errors
     /// The process has too many open files.
-    pub fn breaker(&self) -> anyhow::Result<Breaker> {
+    pub fn breaker(&self) -> anyhow::Result<AbortHandle> {
         self.session.breaker()
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use podium_client::conditions::is_ready;
 use podium_client::credentials::Credentials;
-use podium_client::https::{Https, cluster_authority};
+use podium_client::https::{HttpsClient, cluster_authority};
 use serde_json::Value;
 
 use super::Cluster;
@@ -99,7 +99,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The node does not prove that it belongs to the cluster.
-    pub fn api(&mut self) -> anyhow::Result<Https> {
+    pub fn api(&mut self) -> anyhow::Result<HttpsClient> {
         self.api_at(self.api_front())
     }
 
@@ -107,7 +107,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The node does not prove that it belongs to the cluster.
-    pub fn api_of(&mut self, index: u16) -> anyhow::Result<Https> {
+    pub fn api_of(&mut self, index: u16) -> anyhow::Result<HttpsClient> {
         self.api_at(self.api_address(index))
     }
 
@@ -153,10 +153,10 @@ impl Cluster {
         self.authority = None;
     }
 
-    fn api_at(&mut self, server: SocketAddr) -> anyhow::Result<Https> {
+    fn api_at(&mut self, server: SocketAddr) -> anyhow::Result<HttpsClient> {
         let authority = self.authority_at(server)?;
         let (certificate, key) = (self.credentials.certificate_pem()?, self.credentials.key_pem()?);
-        Https::with_client(server, "127.0.0.1", &authority, &certificate, &key)
+        HttpsClient::with_client(server, "127.0.0.1", &authority, &certificate, &key)
     }
 
     fn authority_at(&mut self, server: SocketAddr) -> anyhow::Result<String> {

@@ -6,7 +6,7 @@ use anyhow::ensure;
 
 use super::{Cluster, ClusterOptions};
 use crate::boot::OsImage;
-use crate::links::End;
+use crate::links::LinkEnd;
 use crate::{Provider, native};
 
 impl Cluster {
@@ -38,7 +38,7 @@ impl Cluster {
             let has_fault = self
                 .links
                 .bad()
-                .any(|(from, to, _)| from != End::Host && to == End::Machine(machine));
+                .any(|(from, to, _)| from != LinkEnd::Host && to == LinkEnd::Machine(machine));
             host.network.set_through_switch(machine, has_fault || self.is_capturing)
         })
     }

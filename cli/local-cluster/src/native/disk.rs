@@ -134,11 +134,11 @@ fn release_volumes(disk: &Path) -> anyhow::Result<Vec<i32>> {
         let _ = thaw(&volume.device);
     }
     // SAFETY: the request takes no argument.
-    let detach = |it: &Attached| unsafe { raw::clear(it.device.as_raw_fd()) }.is_ok();
+    let detach = |it: &AttachedDisk| unsafe { raw::clear(it.device.as_raw_fd()) }.is_ok();
     Ok(volumes(".block").filter(detach).map(|it| it.number).collect())
 }
 
-struct Attached {
+struct AttachedDisk {
     number: i32,
     device: File,
     /// The device and inode of its file.
@@ -146,14 +146,14 @@ struct Attached {
 }
 
 /// The loop devices whose file name ends in `suffix`.
-fn attached(suffix: &'static str) -> impl Iterator<Item = Attached> {
+fn attached(suffix: &'static str) -> impl Iterator<Item = AttachedDisk> {
     fs::read_dir("/sys/block").into_iter().flatten().flatten().filter_map(move |entry| {
         let number = entry.file_name().to_str()?.strip_prefix("loop")?.parse().ok()?;
         backing_file(number).filter(|it| it.trim_end().ends_with(suffix))?;
         let (device, mut info) = (open_device(number, OFlags::RDONLY).ok()?, [0; 29]);
         // SAFETY: the kernel writes one `struct loop_info64`, which has the size of `info`.
         unsafe { raw::status(device.as_raw_fd(), &raw mut info) }.ok()?;
-        Some(Attached { number, device, backing: (info[0], info[1]) })
+        Some(AttachedDisk { number, device, backing: (info[0], info[1]) })
     })
 }
 

@@ -19,7 +19,7 @@ const LIST_BYTES_MAX: u64 = 4 << 20;
 
 /// One image in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Archived {
+pub struct ArchivedImage {
     /// Where it is, in skopeo's words.
     pub source: String,
     /// What it is called.
@@ -63,7 +63,7 @@ impl Name {
 ///
 /// # Errors
 /// It is no such file, or an image in it has no name.
-pub fn images(path: &Path) -> anyhow::Result<Vec<Archived>> {
+pub fn images(path: &Path) -> anyhow::Result<Vec<ArchivedImage>> {
     let file = path.display().to_string();
     let lists = lists(path).with_context(|| format!("{file} is no image archive"))?;
     let found = if let Some(list) = lists.get("manifest.json") {
@@ -96,18 +96,18 @@ fn lists(path: &Path) -> anyhow::Result<BTreeMap<String, Value>> {
     Ok(lists)
 }
 
-fn docker(list: &Value, file: &str) -> anyhow::Result<Vec<Archived>> {
+fn docker(list: &Value, file: &str) -> anyhow::Result<Vec<ArchivedImage>> {
     let mut found = Vec::new();
     for (number, image) in list.as_array().into_iter().flatten().enumerate() {
         for tag in image["RepoTags"].as_array().into_iter().flatten().filter_map(Value::as_str) {
             let source = format!("docker-archive:{file}:@{number}");
-            found.push(Archived { source, name: Name::read(tag)? });
+            found.push(ArchivedImage { source, name: Name::read(tag)? });
         }
     }
     Ok(found)
 }
 
-fn oci(index: &Value, file: &str) -> anyhow::Result<Vec<Archived>> {
+fn oci(index: &Value, file: &str) -> anyhow::Result<Vec<ArchivedImage>> {
     let mut found = Vec::new();
     for manifest in index["manifests"].as_array().into_iter().flatten() {
         let annotation = |name: &str| manifest["annotations"][name].as_str();
@@ -117,7 +117,7 @@ fn oci(index: &Value, file: &str) -> anyhow::Result<Vec<Archived>> {
             Some(reference) => format!("oci-archive:{file}:{reference}"),
             None => format!("oci-archive:{file}"),
         };
-        found.push(Archived { source, name: Name::read(name)? });
+        found.push(ArchivedImage { source, name: Name::read(name)? });
     }
     Ok(found)
 }
@@ -141,7 +141,7 @@ mod tests {
 
     fn shown(file: &tempfile::NamedTempFile) -> Vec<String> {
         let path = file.path().display().to_string();
-        let show = |it: Archived| {
+        let show = |it: ArchivedImage| {
             let Name { host, repository, tag } = it.name;
             format!("{} {host} {repository} {tag}", it.source.replace(&path, "FILE"))
         };

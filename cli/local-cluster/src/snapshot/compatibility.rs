@@ -14,7 +14,7 @@ use crate::vm::qemu_version;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct Needs {
+pub(super) struct HostRequirements {
     /// [`OsImage::digest`].
     os_image: String,
     /// Another version may have other devices.
@@ -25,7 +25,7 @@ pub(super) struct Needs {
     pub(super) registry_authority: Option<String>,
 }
 
-impl Needs {
+impl HostRequirements {
     /// What there is; `registry` says where the registry is, if there is one.
     pub(super) fn of(
         image: &OsImage,
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_is_named() {
-        let saved = Needs {
+        let saved = HostRequirements {
             os_image: "one".to_owned(),
             qemu: "QEMU 7.2".to_owned(),
             accelerator: Accelerator::Kvm,
@@ -89,13 +89,19 @@ mod tests {
         assert!(saved.compare(&saved).is_ok());
         let other = |word: &str| Some(word.to_owned());
         for (here, words) in [
-            (Needs { os_image: "two".to_owned(), ..saved.clone() }, "another image"),
+            (HostRequirements { os_image: "two".to_owned(), ..saved.clone() }, "another image"),
             (
-                Needs { qemu: "QEMU 9".to_owned(), ..saved.clone() },
+                HostRequirements { qemu: "QEMU 9".to_owned(), ..saved.clone() },
                 "by QEMU 7.2, and here is QEMU 9",
             ),
-            (Needs { processor: other("Xeon"), ..saved.clone() }, "EPYC, and here is Xeon"),
-            (Needs { registry_authority: other("PEM"), ..saved.clone() }, "another registry"),
+            (
+                HostRequirements { processor: other("Xeon"), ..saved.clone() },
+                "EPYC, and here is Xeon",
+            ),
+            (
+                HostRequirements { registry_authority: other("PEM"), ..saved.clone() },
+                "another registry",
+            ),
         ] {
             let error = saved.compare(&here).expect_err(words);
             assert!(error.to_string().contains(words), "{error}");

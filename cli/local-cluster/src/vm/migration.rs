@@ -13,7 +13,7 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::json;
 
-use super::{Running, Vm};
+use super::{QemuProcess, Vm};
 
 /// The host's page cache takes more; QEMU's own limit is for networks.
 const BYTES_PER_SECOND: u64 = 10 << 30;
@@ -79,7 +79,7 @@ impl Vm {
     }
 }
 
-impl Running {
+impl QemuProcess {
     /// Asks QEMU until the answer's status is `wanted`.
     fn wait_until(&mut self, query: &str, wanted: &str) -> anyhow::Result<()> {
         let started = Instant::now();

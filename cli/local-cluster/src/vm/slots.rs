@@ -5,7 +5,7 @@ use std::io::Write as _;
 use anyhow::{Context as _, ensure};
 use podium_image::disk::ESP_START;
 use podium_init::os_image::OsVersion;
-use podium_init::slots::{Partition, Rename, Tries};
+use podium_init::slots::{BootCounter, Partition, Rename};
 
 use super::Vm;
 
@@ -14,7 +14,12 @@ impl Vm {
     ///
     /// # Errors
     /// It is on, or its disk does not take the image.
-    pub fn put(&mut self, version: OsVersion, image: &[u8], tries: Tries) -> anyhow::Result<()> {
+    pub fn put(
+        &mut self,
+        version: OsVersion,
+        image: &[u8],
+        tries: BootCounter,
+    ) -> anyhow::Result<()> {
         let mut file = tempfile::tempfile()?;
         file.write_all(image)?;
         let mut partition = self.slots()?;

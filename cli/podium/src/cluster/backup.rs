@@ -14,15 +14,15 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use podium_backup::archive::Archive;
-use podium_backup::format::Root;
+use podium_backup::format::BackupManifest;
 use podium_backup::{Key, Reader, wire};
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_types::kinds::podium::backup_plan::CONDITIONS;
 use serde_json::{Value, json};
 
 use super::objects::{list, text};
 use super::socket;
-use crate::connect::{Api, Where, api};
+use crate::connect::{Api, ClusterArgs, api};
 use crate::{output, progress, secret};
 use source::{KeyFile, Source, runtime};
 
@@ -37,47 +37,47 @@ const WORKER_PATIENCE: Duration = Duration::from_secs(60);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Set the backup encryption key, creating the key file if needed.
-    Key(GiveKey),
+    Key(SetKeyArgs),
     /// Save a backup to a file.
-    Save(Save),
+    Save(SaveArgs),
     /// Run the BackupPlan now and wait for it.
-    Now(Where),
+    Now(ClusterArgs),
     /// List the backups in a bucket or file.
     List(Source),
     /// Read an entire backup and verify it.
     Check(Source),
     /// Download a worker's backup of the cluster state. Works without any voter.
-    Fetch(Fetch),
+    Fetch(FetchArgs),
     /// Let a restored cluster use the original cluster's NFS and CSI volumes and addresses. Stop that cluster first.
-    TakeOver(Where),
+    TakeOver(ClusterArgs),
 }
 
 /// Which key.
 #[derive(Debug, Args)]
-pub(crate) struct GiveKey {
+pub(crate) struct SetKeyArgs {
     /// Key file. Store it outside the cluster: backups cannot be read without it.
     file: PathBuf,
     /// Replace the current key. Its backups are kept and no longer pruned.
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// Where to.
 #[derive(Debug, Args)]
-pub(crate) struct Save {
+pub(crate) struct SaveArgs {
     /// Output file, written once the backup is complete and verified.
     file: PathBuf,
     #[command(flatten)]
     key: KeyFile,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// From which worker, and where to.
 #[derive(Debug, Args)]
-pub(crate) struct Fetch {
+pub(crate) struct FetchArgs {
     /// Output file, written once the backup is complete and verified.
     file: PathBuf,
     /// Address of the worker, such as `10.0.2.14`.
@@ -106,7 +106,7 @@ fn path(end: &str) -> String {
     format!("{}{end}", wire::PATH)
 }
 
-fn give_key(api: &Api, GiveKey { file, replace, .. }: &GiveKey) -> anyhow::Result<()> {
+fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow::Result<()> {
     let held = api.read(&path(wire::KEY))?;
     let own = file.exists().then(|| source::read_key(file)).transpose()?;
     let is_same = |held: &str| own.as_ref().is_some_and(|own| own.fingerprint() == held);
@@ -132,7 +132,7 @@ fn give_key(api: &Api, GiveKey { file, replace, .. }: &GiveKey) -> anyhow::Resul
     output::tell(&json!({"fingerprint": fingerprint}), words)
 }
 
-fn save(api: &Api, Save { file, key, .. }: &Save) -> anyhow::Result<()> {
+fn save(api: &Api, SaveArgs { file, key, .. }: &SaveArgs) -> anyhow::Result<()> {
     let key = key.read()?;
     if let Some(held) = api.read(&path(wire::KEY))?["fingerprint"].as_str() {
         anyhow::ensure!(held == key.fingerprint(), "the cluster has another key, {held}");
@@ -143,11 +143,12 @@ fn save(api: &Api, Save { file, key, .. }: &Save) -> anyhow::Result<()> {
     })
 }
 
-fn fetch(Fetch { file, from, key }: &Fetch) -> anyhow::Result<()> {
+fn fetch(FetchArgs { file, from, key }: &FetchArgs) -> anyhow::Result<()> {
     let key = key.read()?;
     keep(file, &key, |to| {
         let mut worker = TcpStream::connect_timeout(from, WORKER_PATIENCE).map_err(|error| {
-            Exit::Unreachable.because(format!("{from} offers no copy ({error}): is it a worker?"))
+            ExitReason::Unreachable
+                .because(format!("{from} offers no copy ({error}): is it a worker?"))
         })?;
         worker.set_read_timeout(Some(WORKER_PATIENCE))?;
         worker.write_all(&key.ticket())?;
@@ -177,7 +178,7 @@ fn keep(
     tell(&root)
 }
 
-fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<Root> {
+fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<BackupManifest> {
     let rehearse = async {
         let root = reader.root(name).await?;
         reader.rehearse(&root).await?;
@@ -188,7 +189,7 @@ fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<Root> {
 }
 
 /// One that lacks a volume is an error, after it was told.
-fn tell(root: &Root) -> anyhow::Result<()> {
+fn tell(root: &BackupManifest) -> anyhow::Result<()> {
     let (object, words) = described(root);
     output::tell(&object, format!("{words}; it can be restored"))?;
     if root.failed.is_empty() {
@@ -196,12 +197,12 @@ fn tell(root: &Root) -> anyhow::Result<()> {
     }
     let lines: Vec<String> =
         root.failed.iter().map(|(_, why)| format!("\n  {}", output::harmless(why))).collect();
-    Err(Exit::Trouble
+    Err(ExitReason::Trouble
         .because(format!("the volumes of these claims could not be read:{}", lines.concat())))
 }
 
-fn described(root: &Root) -> (Value, String) {
-    let Root { records, volumes, failed, .. } = root;
+fn described(root: &BackupManifest) -> (Value, String) {
+    let BackupManifest { records, volumes, failed, .. } = root;
     let volume = |it: &podium_backup::format::Volume| json!({"handle": it.handle, "node": it.node, "bytes": it.bytes, "taken": it.taken});
     let object = json!({
         "name": root.name(), "records": records, "volumes": volumes.iter().map(volume).collect::<Vec<_>>(),
@@ -218,9 +219,8 @@ fn show(source: &Source) -> anyhow::Result<()> {
     let mut names = runtime.block_on(reader.names())?;
     names.retain(|name| source.backup.as_ref().is_none_or(|wanted| wanted == name));
     if names.is_empty() {
-        return Err(
-            Exit::NotFound.because(format!("there is no backup of the key {}", key.fingerprint()))
-        );
+        return Err(ExitReason::NotFound
+            .because(format!("there is no backup of the key {}", key.fingerprint())));
     }
     let one = |name: &String| match runtime.block_on(reader.root(Some(name))) {
         Ok(root) => described(&root),
@@ -254,7 +254,8 @@ fn now(api: &Api) -> anyhow::Result<()> {
     let said =
         progress::during("the leader follows the plan", || progress::until(PATIENCE, PAUSE, look))?
             .ok_or_else(|| {
-                Exit::Late.because("it is not done yet: `kubectl get backupplan` says when it is")
+                ExitReason::Late
+                    .because("it is not done yet: `kubectl get backupplan` says when it is")
             })?;
     let line = |it: &Value| {
         format!("{:12}{:7}{}", text(it, "/type"), text(it, "/status"), text(it, "/message"))
@@ -264,7 +265,7 @@ fn now(api: &Api) -> anyhow::Result<()> {
         said.iter().map(line).collect::<Vec<_>>().join("\n"),
     )?;
     match said.iter().find(|it| it["status"] != "True") {
-        Some(wrong) => Err(Exit::Trouble.because(format!("not {}", text(wrong, "/type")))),
+        Some(wrong) => Err(ExitReason::Trouble.because(format!("not {}", text(wrong, "/type")))),
         None => Ok(()),
     }
 }

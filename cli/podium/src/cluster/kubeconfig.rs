@@ -8,7 +8,7 @@ use podium_client::kubeconfig::Context;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, address, votes};
-use crate::connect::{Api, PORT, Secrets};
+use crate::connect::{Api, PORT, SecretsDir};
 use crate::kubeconfig_merge;
 use crate::output;
 
@@ -27,7 +27,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE", requires = "edit")]
     kubeconfig: Option<PathBuf>,
     #[command(flatten)]
-    of: Secrets,
+    of: SecretsDir,
 }
 
 /// Prints, merges or removes it.

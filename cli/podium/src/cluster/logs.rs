@@ -7,13 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_local_cluster::console::Console;
 use podium_local_cluster::links::{machine_name, parse_machine};
 
 use super::objects::{MACHINES, text};
 use crate::connect::api::{self, escaped};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
 /// Until a console is looked at again: it is a file.
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
     /// Machine name. Defaults to a local cluster's first machine, or a cluster's only machine.
     machine: Option<String>,
     /// Boot to show: 0 is the latest, -1 the previous one.
@@ -100,7 +100,7 @@ fn only_machine(api: &Api) -> anyhow::Result<String> {
     let machines = api.items(MACHINES)?;
     match machines.iter().map(|it| text(it, "/metadata/name")).collect::<Vec<_>>().as_slice() {
         [only] => Ok((*only).to_owned()),
-        names => Err(Exit::Usage.because(format!("name a machine: {}", names.join(", ")))),
+        names => Err(ExitReason::Usage.because(format!("name a machine: {}", names.join(", ")))),
     }
 }
 

@@ -1,34 +1,34 @@
 //! `podium machine` and `podium reset`: from a blank machine to a member, its config while it is one, and back.
 //!
-//! A machine that is in no cluster, or cannot open its disk, is spoken to by its address ([`waiting`]); a member by its name, through the API.
+//! A machine that is in no cluster, or cannot open its disk, is spoken to by its address ([`maintenance`]); a member by its name, through the API.
 
 mod apply;
 mod list;
-mod waiting;
+mod maintenance;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_init::config;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, NODES, text, votes};
 use crate::connect::api::escaped;
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 /// A machine of a cluster.
 #[derive(Debug, Args)]
-pub(crate) struct Machine {
+pub(crate) struct MachineArgs {
     /// Machine name, as shown by `podium machine list`.
     pub(crate) machine: String,
     #[command(flatten)]
-    pub(crate) at: Where,
+    pub(crate) at: ClusterArgs,
 }
 
-impl Machine {
+impl MachineArgs {
     /// Where the API has it.
     pub(super) fn path(&self) -> String {
         format!("{MACHINES}/{}", escaped(&self.machine))
@@ -36,8 +36,8 @@ impl Machine {
 
     /// Its object.
     pub(super) fn read(&self, api: &Api) -> anyhow::Result<Value> {
-        api.read(&self.path()).map_err(|error| match Exit::of(&error) {
-            Exit::NotFound => Exit::NotFound.because(format!(
+        api.read(&self.path()).map_err(|error| match ExitReason::of(&error) {
+            ExitReason::NotFound => ExitReason::NotFound.because(format!(
                 "there is no machine {}; `podium status` shows those that there are",
                 self.machine
             )),
@@ -51,37 +51,37 @@ impl Machine {
 pub(crate) enum Command {
     /// List machines with their status, role, address and version.
     #[command(visible_alias = "ls")]
-    List(Where),
+    List(ClusterArgs),
     /// Stop a machine's pods gracefully and reboot it. Does not drain it or check quorum.
-    Reboot(Machine),
+    Reboot(MachineArgs),
     /// Stop a machine's pods gracefully and power it off. Does not drain it or check quorum.
-    Shutdown(Machine),
+    Shutdown(MachineArgs),
     /// Show the disks and network interfaces of an unconfigured machine.
-    Inspect(waiting::Address),
+    Inspect(maintenance::AddressArgs),
     /// Send the initial config to an unconfigured machine.
-    Setup(waiting::Setup),
+    Setup(maintenance::SetupArgs),
     /// Approve a network-booted machine, or one whose join token requires approval.
-    Approve(Approve),
+    Approve(ApproveArgs),
     /// Print a machine's config, including secrets.
-    Config(Machine),
+    Config(MachineArgs),
     /// Change a machine's config. The machine reverts a change that disconnects it.
     Apply(apply::Options),
     /// Confirm a pending config when `apply` cannot reach the machine's new address.
-    Confirm(Machine),
+    Confirm(MachineArgs),
     /// Generate a recovery key for encrypted disks and print its config entry.
     RecoveryKey {
         /// Key file to create. Store it outside the cluster.
         file: PathBuf,
     },
     /// Unlock an encrypted disk with the recovery key when the TPM cannot.
-    Unlock(waiting::Unlock),
+    Unlock(maintenance::UnlockArgs),
 }
 
 /// Which machine is let in.
 #[derive(Debug, Args)]
-pub(crate) struct Approve {
+pub(crate) struct ApproveArgs {
     #[command(flatten)]
-    machine: Machine,
+    machine: MachineArgs,
     /// Fingerprint shown on the machine's console. If omitted, any machine that currently claims the name receives the cluster's token.
     #[arg(long)]
     fingerprint: Option<String>,
@@ -89,16 +89,16 @@ pub(crate) struct Approve {
 
 /// What a machine forgets.
 #[derive(Debug, Args)]
-pub(crate) struct Reset {
+pub(crate) struct ResetArgs {
     #[command(flatten)]
-    machine: Machine,
+    machine: MachineArgs,
     #[command(flatten)]
-    what: Forgotten,
+    what: WipeScope,
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Forgotten {
+struct WipeScope {
     /// Delete container images and reboot. The machine stays in the cluster.
     #[arg(long)]
     images: bool,
@@ -116,14 +116,14 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::List(at) => list::run(dir, &at),
         Command::Reboot(machine) => power(dir, &machine, "reboot", "rebooting"),
         Command::Shutdown(machine) => power(dir, &machine, "shutdown", "shutting down"),
-        Command::Inspect(address) => waiting::inspect(&address),
-        Command::Setup(options) => waiting::set_up(&options),
+        Command::Inspect(address) => maintenance::inspect(&address),
+        Command::Setup(options) => maintenance::set_up(&options),
         Command::Approve(options) => approve(dir, &options),
         Command::Config(machine) => apply::show(dir, &machine),
         Command::Apply(options) => apply::run(dir, &options),
         Command::Confirm(machine) => apply::confirm(dir, &machine),
-        Command::RecoveryKey { file } => waiting::make_recovery_key(&file),
-        Command::Unlock(options) => waiting::unlock(&options),
+        Command::RecoveryKey { file } => maintenance::make_recovery_key(&file),
+        Command::Unlock(options) => maintenance::unlock(&options),
     }
 }
 
@@ -134,7 +134,7 @@ pub(crate) fn read_config(path: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-fn power(dir: &Path, machine: &Machine, action: &str, doing: &str) -> anyhow::Result<()> {
+fn power(dir: &Path, machine: &MachineArgs, action: &str, doing: &str) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     ensure!(
         text(&machine.read(&api)?, "/status/version") != "0.1.0",
@@ -144,7 +144,7 @@ fn power(dir: &Path, machine: &Machine, action: &str, doing: &str) -> anyhow::Re
     output::tell(&json!({"machine": name, "action": action}), format!("{name} is {doing}"))
 }
 
-fn approve(dir: &Path, Approve { machine, fingerprint }: &Approve) -> anyhow::Result<()> {
+fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let mut object = machine.read(&api)?;
     let found = text(&object, "/spec/newcomer/fingerprint").to_owned();
@@ -153,7 +153,7 @@ fn approve(dir: &Path, Approve { machine, fingerprint }: &Approve) -> anyhow::Re
         "{name} does not wait for approval"
     );
     if let Some(expected) =
-        fingerprint.as_ref().filter(|it| !podium_peer::setup::is_same(it, &found))
+        fingerprint.as_ref().filter(|it| !podium_peer::maintenance::is_same(it, &found))
     {
         bail!("{name} has the fingerprint {found}, not {expected}");
     }
@@ -169,12 +169,12 @@ fn approve(dir: &Path, Approve { machine, fingerprint }: &Approve) -> anyhow::Re
 }
 
 /// Has a machine forget something.
-pub(crate) fn reset(dir: &Path, Reset { machine, what }: &Reset) -> anyhow::Result<()> {
+pub(crate) fn reset(dir: &Path, ResetArgs { machine, what }: &ResetArgs) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let word = match what {
-        Forgotten { images: true, .. } => "images",
-        Forgotten { state: true, .. } => "state",
-        Forgotten { .. } => "all",
+        WipeScope { images: true, .. } => "images",
+        WipeScope { state: true, .. } => "state",
+        WipeScope { .. } => "all",
     };
     let votes = votes(&machine.read(&api)?);
     let is_alone = api.items(NODES)?.len() == 1;

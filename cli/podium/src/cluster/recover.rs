@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use podium_client::exit::Exit;
-use podium_init::recovery::{LOST_PARAMETER, PATH, Survey};
+use podium_client::exit::ExitReason;
+use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
 use serde_json::{Value, json};
 
-use crate::connect::Where;
+use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
 /// A node begins anew in seconds. One in an emulator that has much to do takes longer.
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
     /// Comma-separated names of all unreachable voters. If omitted, they are only listed.
     #[arg(long, value_delimiter = ',')]
     lost: Vec<String>,
@@ -51,19 +51,19 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         progress::until(PATIENCE, PAUSE, || Ok(leader().filter(|leader| *leader == survivor)))
     })?
     .ok_or_else(|| {
-        Exit::Late.because(format!("{survivor} does not lead yet; its console says why"))
+        ExitReason::Late.because(format!("{survivor} does not lead yet; its console says why"))
     })?;
     let seconds = begun.elapsed().as_secs_f64();
     let words = format!("The cluster takes writes again, after {seconds:.0} s.");
     output::tell(&json!({"leader": survivor, "lost": options.lost}), words)
 }
 
-fn survey(said: Value) -> anyhow::Result<Survey> {
+fn survey(said: Value) -> anyhow::Result<QuorumReport> {
     serde_json::from_value(said).context("what the node says of the cluster")
 }
 
-fn known(survey: &Survey) -> String {
-    let Survey { here, missing, since, revision, node, .. } = survey;
+fn known(survey: &QuorumReport) -> String {
+    let QuorumReport { here, missing, since, revision, node, .. } = survey;
     let since = since.as_deref().unwrap_or("a moment ago");
     format!(
         "\
@@ -79,7 +79,7 @@ when they failed, or all that they took without {node} if it was cut off or off 
     )
 }
 
-fn advice(survey: &Survey) -> String {
+fn advice(survey: &QuorumReport) -> String {
     let missing = survey.missing.join(",");
     format!(
         "
@@ -100,13 +100,13 @@ mod tests {
 
     #[test]
     fn who_is_missing_what_may_be_and_the_next_command_are_said() {
-        let survey = Survey {
+        let survey = QuorumReport {
             node: "n1".to_owned(),
             since: Some("2026-11-21T10:34:26Z".to_owned()),
             here: vec!["n1".to_owned()],
             missing: vec!["n2".to_owned(), "n3".to_owned()],
             revision: 4711,
-            ..Survey::default()
+            ..QuorumReport::default()
         };
         let said = known(&survey) + &advice(&survey);
         for words in [

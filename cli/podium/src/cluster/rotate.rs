@@ -13,12 +13,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::{Args, Subcommand};
 use podium_client::credentials::NewKey;
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
 use serde_json::{Value, json};
 
 use super::objects::{list, text};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
 use crate::{output, progress};
 
@@ -28,25 +28,25 @@ const LIMIT: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum What {
+pub(crate) enum RotateCommand {
     /// List the cluster's keys and their expiry.
-    Status(Where),
+    Status(ClusterArgs),
     /// Rotate the certificate authority (CA) and update your kubeconfig.
     #[command(visible_alias = "ca")]
-    Authority(Authority),
+    Authority(CaArgs),
     /// Rotate the ServiceAccount token signing key.
-    Tokens(Tokens),
+    Tokens(TokenKeyArgs),
     /// Replace the admin key and revoke the old one.
     Admin(admin::Options),
     /// Rotate the keys that encrypt cluster state at rest.
     StoreKeys(super::store_keys::Options),
     /// Update your kubeconfig to the current CA. Every user runs this after `rotate authority`.
-    Kubeconfig(Where),
+    Kubeconfig(ClusterArgs),
 }
 
 /// How the old authority ends.
 #[derive(Debug, Args)]
-pub(crate) struct Authority {
+pub(crate) struct CaArgs {
     /// Days for which the old CA remains trusted.
     #[arg(long, value_name = "DAYS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(..=3650))]
     overlap: u32,
@@ -54,27 +54,27 @@ pub(crate) struct Authority {
     #[arg(long, conflicts_with = "overlap")]
     now: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// How the old tokens end.
 #[derive(Debug, Args)]
-pub(crate) struct Tokens {
+pub(crate) struct TokenKeyArgs {
     /// After a compromise: invalidate all tokens and dashboard sessions immediately. Pods get new tokens within seconds.
     #[arg(long)]
     now: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
-pub(crate) fn run(dir: &Path, what: &What) -> anyhow::Result<()> {
+pub(crate) fn run(dir: &Path, what: &RotateCommand) -> anyhow::Result<()> {
     match what {
-        What::Status(at) => {
+        RotateCommand::Status(at) => {
             let keys = at.api(dir)?.read(PATH)?;
             output::tell(&keys, draw(&keys))
         }
-        What::Authority(options) => authority(dir, options),
-        What::Tokens(Tokens { now, at }) => {
+        RotateCommand::Authority(options) => authority(dir, options),
+        RotateCommand::Tokens(TokenKeyArgs { now, at }) => {
             let api = at.api(dir)?;
             order(&api, &format!("tokens?now={now}"))?;
             let keys = signing(&api, "/tokens")?;
@@ -86,16 +86,16 @@ pub(crate) fn run(dir: &Path, what: &What) -> anyhow::Result<()> {
             };
             output::tell(&keys, format!("{}\n{words}", draw(&keys)))
         }
-        What::Admin(options) => admin::run(dir, options),
-        What::StoreKeys(options) => super::store_keys::run(dir, options),
-        What::Kubeconfig(at) => {
+        RotateCommand::Admin(options) => admin::run(dir, options),
+        RotateCommand::StoreKeys(options) => super::store_keys::run(dir, options),
+        RotateCommand::Kubeconfig(at) => {
             let files = renew(&at.api(dir)?, &at.kubeconfigs(dir))?;
             output::tell(&json!({"kubeconfigs": files}), renewed(&files))
         }
     }
 }
 
-fn authority(dir: &Path, Authority { overlap, now, at }: &Authority) -> anyhow::Result<()> {
+fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
     let leads_on = api.read(PATH)?["authority"]["leadsOn"] == true;
     order(&api, &format!("authority?now={now}&overlapSeconds={}", overlap * 24 * 3600))?;
@@ -133,7 +133,10 @@ fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
             Ok(keys) => keys,
             // A leader may have died, and the next one goes on.
             Err(error)
-                if matches!(Exit::of(&error), Exit::Unreachable | Exit::Trouble | Exit::Failed) =>
+                if matches!(
+                    ExitReason::of(&error),
+                    ExitReason::Unreachable | ExitReason::Trouble | ExitReason::Failed
+                ) =>
             {
                 last = format!("{error:#}");
                 return Ok(None);
@@ -148,7 +151,7 @@ fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
         progress::until(LIMIT, PAUSE, look)
     })?;
     found.ok_or_else(|| {
-        Exit::Late.because(format!(
+        ExitReason::Late.because(format!(
             "the new key does not sign yet ({last}); `podium rotate status` says when it does"
         ))
     })

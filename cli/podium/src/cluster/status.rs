@@ -7,11 +7,11 @@ use std::path::Path;
 
 use clap::Args;
 use podium_client::conditions::is_ready;
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, NODES, PodState, address, leader, text};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::rig::control::{self, MachineStatus, RigStatus};
 use crate::{output, progress};
 
@@ -22,7 +22,7 @@ pub(crate) struct Options {
     #[arg(long)]
     check: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// Prints it.
@@ -34,7 +34,7 @@ pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result
             let objects = if rig.machines.iter().any(|machine| machine.on) {
                 at.api(dir).and_then(|api| Objects::read(&api))
             } else {
-                Err(Exit::Unreachable.because(
+                Err(ExitReason::Unreachable.because(
                     "every machine is off; `podium fault --help` says how to switch one on",
                 ))
             };
@@ -48,7 +48,7 @@ pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result
     };
     let is_well = !objects.nodes.is_empty() && objects.nodes.values().all(is_ready);
     if *check && !is_well {
-        return Err(Exit::Trouble.because("not every node is Ready; `podium why` says why"));
+        return Err(ExitReason::Trouble.because("not every node is Ready; `podium why` says why"));
     }
     Ok(())
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use clap::Args;
 use podium_client::conditions::is_ready;
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, text, votes};
-use crate::connect::Where;
+use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
 const ANNOTATION: &str = "podium.dev/store-key";
@@ -26,7 +26,7 @@ pub(crate) struct Options {
     #[arg(long)]
     begin: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// Asks, and waits for those that are there.
@@ -47,11 +47,11 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         })
     })?;
     let late = "not all have a new key yet, and go on; see status.storeKey of their Machines";
-    let machines = done.ok_or_else(|| Exit::Late.because(late))?;
+    let machines = done.ok_or_else(|| ExitReason::Late.because(late))?;
     let entry = |it: &Value| json!({"name": it["metadata"]["name"], "storeKey": key(it), "done": is_done(it)});
     let all: Vec<Value> = machines.iter().map(entry).collect();
     output::tell(&json!({"machines": all}), machines.iter().map(line).collect::<String>())?;
-    if machines.iter().all(is_done) { Ok(()) } else { Err(Exit::Trouble.because("")) }
+    if machines.iter().all(is_done) { Ok(()) } else { Err(ExitReason::Trouble.because("")) }
 }
 
 fn key(machine: &Value) -> &Value {

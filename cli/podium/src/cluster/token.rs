@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use clap::{Args, Subcommand, ValueEnum};
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_init::config::{self, document::Document};
 use podium_peer::JoinToken;
 use podium_types::k8s::jiff::Timestamp;
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::machine::read_config;
 use super::objects::{MACHINES, text};
 use crate::connect::api::escaped;
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::{output, rig, secret};
 
 const TOKENS: &str = "/apis/podium.dev/v1/jointokens";
@@ -29,53 +29,53 @@ const TOKENS: &str = "/apis/podium.dev/v1/jointokens";
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a join token and print it, alone or in a machine config.
-    Create(New),
+    Create(CreateArgs),
     /// List join tokens with their status and use count.
-    List(Where),
+    List(ClusterArgs),
     /// Revoke a join token. Joined machines stay. The token in the cluster's initial config is named `founding`.
-    Revoke(Token),
+    Revoke(TokenArgs),
     /// Reactivate a join token for anyone who has it, including on a removed disk.
-    Renew(Renewal),
+    Renew(RenewArgs),
 }
 
 /// A token that there is.
 #[derive(Debug, Args)]
-pub(crate) struct Token {
+pub(crate) struct TokenArgs {
     /// Token name, as shown by `podium token list`.
     token: String,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// A token that there is to be.
 #[derive(Debug, Args)]
-pub(crate) struct New {
+pub(crate) struct CreateArgs {
     /// Token name. Generated if omitted.
     token: Option<String>,
     #[command(flatten)]
-    terms: Terms,
+    terms: TokenLimits,
     /// Highest role that the machines can take. A voter stores all cluster state.
-    #[arg(long, value_enum, default_value_t = Right::Worker)]
-    right: Right,
+    #[arg(long, value_enum, default_value_t = TokenRole::Worker)]
+    right: TokenRole,
     /// Print this machine config, such as `worker.yaml`, as a join-only config with the new token.
     #[arg(long)]
     config: Option<PathBuf>,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// A token that is to count again.
 #[derive(Debug, Args)]
-pub(crate) struct Renewal {
+pub(crate) struct RenewArgs {
     #[command(flatten)]
-    token: Token,
+    token: TokenArgs,
     #[command(flatten)]
-    terms: Terms,
+    terms: TokenLimits,
 }
 
 /// Whom a token admits from now on.
 #[derive(Debug, Args)]
-struct Terms {
+struct TokenLimits {
     /// Lifetime, such as 30m, 12h or 7d. 0s never expires.
     #[arg(long, default_value = "24h", value_parser = rig::duration)]
     ttl: Duration,
@@ -88,7 +88,7 @@ struct Terms {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Right {
+enum TokenRole {
     Worker,
     Voter,
 }
@@ -119,18 +119,20 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
                 tokens.iter().map(|it| row(it, &machines, Timestamp::now())).collect();
             output::tell(&json!({"tokens": rows}), draw(&rows))
         }
-        Command::Revoke(Token { token, at }) => {
+        Command::Revoke(TokenArgs { token, at }) => {
             let word = json!({"spec": {"revoked": "an administrator has said so"}});
             at.api(dir)?
                 .send("PATCH", &path(token), &word)
                 .map_err(|error| unknown(token, error))?;
             output::tell(&json!({"name": token}), format!("{token} admits nobody any more"))
         }
-        Command::Renew(Renewal { token, terms }) => renew(&token.at.api(dir)?, &token.token, terms),
+        Command::Renew(RenewArgs { token, terms }) => {
+            renew(&token.at.api(dir)?, &token.token, terms)
+        }
     }
 }
 
-fn create(api: &Api, new: &New) -> anyhow::Result<()> {
+fn create(api: &Api, new: &CreateArgs) -> anyhow::Result<()> {
     let bytes = secret::random()?;
     let token = URL_SAFE_NO_PAD.encode(bytes);
     // First, so that no token is made that nobody gets.
@@ -139,8 +141,8 @@ fn create(api: &Api, new: &New) -> anyhow::Result<()> {
     let mut spec = new.terms.spec(0, Timestamp::now())?;
     spec["publicKey"] = STANDARD.encode(JoinToken::new(&bytes).public()).into();
     spec["right"] = match new.right {
-        Right::Worker => WORKER.into(),
-        Right::Voter => VOTER.into(),
+        TokenRole::Worker => WORKER.into(),
+        TokenRole::Voter => VOTER.into(),
     };
     let metadata = match &new.token {
         Some(name) => json!({"name": name}),
@@ -155,7 +157,7 @@ fn create(api: &Api, new: &New) -> anyhow::Result<()> {
     output::tell(&json!({"name": name, "token": token, "config": config}), words)
 }
 
-fn renew(api: &Api, name: &str, terms: &Terms) -> anyhow::Result<()> {
+fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
     match api.read(&path(name)) {
         Ok(token) => {
             let mut spec = terms.spec(join_token::used(&token), Timestamp::now())?;
@@ -164,7 +166,9 @@ fn renew(api: &Api, name: &str, terms: &Terms) -> anyhow::Result<()> {
             let metadata = json!({"resourceVersion": object::resource_version(&token)});
             api.send("PATCH", &path(name), &json!({"metadata": metadata, "spec": spec}))?;
         }
-        Err(error) if name == FOUNDING && matches!(Exit::of(&error), Exit::NotFound) => {
+        Err(error)
+            if name == FOUNDING && matches!(ExitReason::of(&error), ExitReason::NotFound) =>
+        {
             let mut spec = terms.spec(0, Timestamp::now())?;
             spec["right"] = VOTER.into();
             make(api, &json!({"name": name}), spec)?;
@@ -180,7 +184,7 @@ fn make(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {
     api.send("POST", TOKENS, &token).context("make the token")
 }
 
-impl Terms {
+impl TokenLimits {
     /// Of a token that has admitted `used` machines; null where there is no bound.
     fn spec(&self, used: i64, now: Timestamp) -> anyhow::Result<Value> {
         let end = now.checked_add(self.ttl).context("--ttl is too long")?;
@@ -190,7 +194,7 @@ impl Terms {
     }
 }
 
-impl std::fmt::Display for Terms {
+impl std::fmt::Display for TokenLimits {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.uses {
             0 => write!(out, "any number of machines")?,
@@ -220,8 +224,8 @@ fn path(name: &str) -> String {
 }
 
 fn unknown(name: &str, error: anyhow::Error) -> anyhow::Error {
-    match Exit::of(&error) {
-        Exit::NotFound => Exit::NotFound.because(format!(
+    match ExitReason::of(&error) {
+        ExitReason::NotFound => ExitReason::NotFound.because(format!(
             "there is no token {name}; `podium token list` shows those that there are"
         )),
         _ => error,
@@ -264,7 +268,7 @@ mod tests {
 
     #[test]
     fn a_renewed_token_is_for_so_many_more_and_the_list_says_how_each_stands() {
-        let terms = Terms { ttl: Duration::from_secs(3600), uses: 2, approval: true };
+        let terms = TokenLimits { ttl: Duration::from_secs(3600), uses: 2, approval: true };
         let spec = terms.spec(5, Timestamp::UNIX_EPOCH).expect("terms");
         let mut rack = json!({"metadata": {"name": "rack"}, "spec": spec, "status": {"used": 5}});
         rack["spec"]["right"] = WORKER.into();

@@ -1,6 +1,6 @@
 //! `podium top`: what is wrong, and what nodes and pods use; live on a terminal, once anywhere else.
 //!
-//! [`sight`] asks the cluster, [`frame`] makes lines of it and is pure, [`live`] has the terminal.
+//! [`snapshot`] asks the cluster, [`render`] makes lines of it and is pure, [`live`] has the terminal.
 
 use std::io::IsTerminal as _;
 use std::path::Path;
@@ -9,13 +9,13 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use crate::connect::Where;
+use crate::connect::ClusterArgs;
 use crate::output;
-use sight::{Order, Sight};
+use snapshot::{ClusterSnapshot, SortOrder};
 
-mod frame;
 mod live;
-mod sight;
+mod render;
+mod snapshot;
 
 /// What to show.
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ pub(crate) struct Options {
     _all: super::AllNamespaces,
     /// Sort key. Unhealthy objects are always listed first.
     #[arg(long, value_enum, default_value = "cpu")]
-    sort: Order,
+    sort: SortOrder,
     /// Refresh interval in seconds.
     #[arg(long, default_value_t = 2, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
@@ -35,20 +35,20 @@ pub(crate) struct Options {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// Shows it.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let (api, namespace) = (options.at.api(dir)?, options.namespace.clone());
-    let mut sight = Sight::read(&api, namespace.as_deref())?;
+    let mut sight = ClusterSnapshot::read(&api, namespace.as_deref())?;
     let is_watched = std::io::stdout().is_terminal()
         && std::io::stdin().is_terminal()
         && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
     if is_watched && !options.once && !output::is_structured() {
-        let look = move || Sight::read(&api, namespace.as_deref());
+        let look = move || ClusterSnapshot::read(&api, namespace.as_deref());
         return live::show(sight, options.sort, Duration::from_secs(options.interval), look);
     }
     sight.sort(options.sort);
-    output::tell(&json!(sight), frame::whole(&sight).join("\n"))
+    output::tell(&json!(sight), render::whole(&sight).join("\n"))
 }

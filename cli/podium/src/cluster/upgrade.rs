@@ -11,14 +11,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use podium_client::conditions::is_ready;
-use podium_client::exit::Exit;
-use podium_client::https::Answer;
+use podium_client::exit::ExitReason;
+use podium_client::https::HttpResponse;
 use podium_image::checksum;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, leader, text, votes};
 use crate::connect::api::{self, escaped};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
@@ -70,11 +70,11 @@ pub(crate) struct Options {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// A version, and its image as the object has it.
-struct Wanted {
+struct TargetVersion {
     version: String,
     image: Value,
 }
@@ -124,7 +124,11 @@ fn write(api: &Api, object: &Value) -> anyhow::Result<i64> {
 }
 
 /// The object as it shall be; without `wanted` what it asks for already is to be booted.
-fn ask(present: Option<Value>, wanted: Option<Wanted>, options: &Options) -> anyhow::Result<Value> {
+fn ask(
+    present: Option<Value>,
+    wanted: Option<TargetVersion>,
+    options: &Options,
+) -> anyhow::Result<Value> {
     ensure!(
         present.is_some() || wanted.is_some(),
         "nothing was staged: `podium upgrade FILE --stage` does that"
@@ -132,7 +136,7 @@ fn ask(present: Option<Value>, wanted: Option<Wanted>, options: &Options) -> any
     let mut object = present.unwrap_or_else(|| {
         json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"}})
     });
-    if let Some(Wanted { version, image }) = wanted {
+    if let Some(TargetVersion { version, image }) = wanted {
         object["spec"]["version"] = json!(version);
         object["spec"]["image"] = image;
     }
@@ -147,14 +151,17 @@ fn ask(present: Option<Value>, wanted: Option<Wanted>, options: &Options) -> any
 }
 
 /// What the object says that the machines ran before.
-fn before(present: Option<&Value>) -> anyhow::Result<Wanted> {
+fn before(present: Option<&Value>) -> anyhow::Result<TargetVersion> {
     let before = present.and_then(|present| present.pointer("/status/before"));
     let before = before.context("the cluster has had no version before this one")?;
-    Ok(Wanted { version: text(before, "/version").to_owned(), image: before["image"].clone() })
+    Ok(TargetVersion {
+        version: text(before, "/version").to_owned(),
+        image: before["image"].clone(),
+    })
 }
 
 /// An image that the machines fetch by themselves.
-fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<Wanted> {
+fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<TargetVersion> {
     let digest = match &options.digest {
         Some(digest) => digest.clone(),
         None => {
@@ -168,7 +175,7 @@ fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<Wante
     if let Some(signature) = &options.signature {
         image["signature"] = json!(signature);
     }
-    Ok(Wanted { version, image })
+    Ok(TargetVersion { version, image })
 }
 
 /// The last three numbers with dots between them: `0.2.0` of `podium-0.2.0.efi`.
@@ -182,7 +189,7 @@ fn version_in(name: &str) -> Option<String> {
 }
 
 /// Gives the file to a machine, which checks it and says which version it is.
-fn hand_over(api: &Api, file: &Path) -> anyhow::Result<Wanted> {
+fn hand_over(api: &Api, file: &Path) -> anyhow::Result<TargetVersion> {
     let digest = format!("sha256:{}", progress::during("reading the image", || checksum(file))?);
     let mut signature = file.as_os_str().to_owned();
     signature.push(".sig");
@@ -203,7 +210,7 @@ fn hand_over(api: &Api, file: &Path) -> anyhow::Result<Wanted> {
     if let Some(signature) = signature {
         image["signature"] = json!(signature);
     }
-    Ok(Wanted { version, image })
+    Ok(TargetVersion { version, image })
 }
 
 /// The machine that is missed least while it writes: a worker, or else one that does not lead.
@@ -238,7 +245,7 @@ fn upload(
 }
 
 /// Whether a machine has taken an image; if not, each of its reasons is a line.
-fn taken(machine: &str, answer: &Answer) -> anyhow::Result<()> {
+fn taken(machine: &str, answer: &HttpResponse) -> anyhow::Result<()> {
     let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     let causes = status.pointer("/details/causes").and_then(Value::as_array);
     match causes.filter(|causes| answer.status == 422 && !causes.is_empty()) {
@@ -260,7 +267,7 @@ fn version_on(api: &Api, machine: &str, digest: &str) -> anyhow::Result<String> 
         Ok(slot.map(|slot| text(slot, "/version").to_owned()))
     })?;
     let late = format!("{machine} does not say that it has the image; `podium logs {machine}` may");
-    version.ok_or_else(|| Exit::Late.because(late))
+    version.ok_or_else(|| ExitReason::Late.because(late))
 }
 
 /// Tells how it goes, and gives how it has ended.
@@ -427,7 +434,7 @@ n3       0.1.0
         let cause =
             json!({"reason": "firmware", "message": "none; podium down, then podium up --uefi"});
         let body = json!({"details": {"causes": [cause]}}).to_string().into_bytes();
-        let refused = taken("n1", &Answer { status: 422, body }).expect_err("refused");
+        let refused = taken("n1", &HttpResponse { status: 422, body }).expect_err("refused");
         let expected = "n1 refuses the image\n  firmware: none; podium down, then podium up --uefi";
         assert_eq!(refused.to_string(), expected);
     }

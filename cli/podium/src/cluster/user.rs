@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use podium_client::credentials::NewKey;
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
 use serde_json::{Value, json};
 
 use super::kubeconfig::portable;
 use super::objects::{list, text};
 use crate::connect::api::{self, escaped};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 const PEOPLE: &str = "/apis/podium.dev/v1/people";
@@ -24,28 +24,28 @@ const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Add a user and print their kubeconfig.
-    Add(New),
+    Add(AddArgs),
     /// List users and their roles.
-    List(Where),
+    List(ClusterArgs),
     /// Revoke a user's access immediately, including open connections.
-    Remove(Person),
+    Remove(UserArgs),
 }
 
 /// A person that there is.
 #[derive(Debug, Args)]
-pub(crate) struct Person {
+pub(crate) struct UserArgs {
     /// User name.
     #[arg(value_parser = user_name)]
     user: String,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// A person that there is to be.
 #[derive(Debug, Args)]
-pub(crate) struct New {
+pub(crate) struct AddArgs {
     #[command(flatten)]
-    person: Person,
+    person: UserArgs,
     /// ClusterRole to grant: view, edit, admin, cluster-admin or a custom one. Repeatable.
     #[arg(long = "role", required = true)]
     roles: Vec<String>,
@@ -69,19 +69,19 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             let people = people(&api.items(PEOPLE)?, &bindings.concat());
             output::tell(&json!({"users": people}), draw(&people))
         }
-        Command::Remove(Person { user, at }) => {
+        Command::Remove(UserArgs { user, at }) => {
             remove(&at.api(dir)?, user)?;
             output::tell(&json!({"user": user}), format!("{user} is let in no more"))
         }
     }
 }
 
-fn add(api: &Api, new: &New) -> anyhow::Result<()> {
+fn add(api: &Api, new: &AddArgs) -> anyhow::Result<()> {
     let name = &new.person.user;
     for role in &new.roles {
         let found = api.get(&format!("{RBAC}/clusterroles/{}", escaped(role)))?;
         if found.status == 404 {
-            return Err(Exit::NotFound.because(format!(
+            return Err(ExitReason::NotFound.because(format!(
                 "there is no role {role}; every cluster has view, edit, admin and cluster-admin"
             )));
         }
@@ -107,7 +107,7 @@ fn add(api: &Api, new: &New) -> anyhow::Result<()> {
 }
 
 /// Gives a new person roles and a certificate; gives the kubeconfig.
-fn equip(api: &Api, new: &New, uid: &str) -> anyhow::Result<Value> {
+fn equip(api: &Api, new: &AddArgs, uid: &str) -> anyhow::Result<Value> {
     let name = &new.person.user;
     for role in &new.roles {
         for (path, binding) in bindings(name, uid, role, &new.namespaces) {

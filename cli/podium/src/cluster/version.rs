@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, text};
-use crate::connect::Where;
+use crate::connect::ClusterArgs;
 use crate::output;
 
 const CLIENT: &str = env!("CARGO_PKG_VERSION");
@@ -20,7 +20,7 @@ pub(crate) struct Options {
     #[arg(long)]
     client: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// Like kubectl, prints the client's version even if the cluster is unreachable, and then fails.

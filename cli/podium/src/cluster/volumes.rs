@@ -1,6 +1,6 @@
 //! `podium volumes`: all PersistentVolumes; where the copies of replicated volumes are, which are behind, and what it would cost to lose each machine now.
 //!
-//! It reads the ReplicatedVolumes and the Nodes, and asks no machine. Giving up what only a lost machine has is in [`loss`].
+//! It reads the ReplicatedVolumes and the Nodes, and asks no machine. Giving up what only a lost machine has is in [`accept_loss`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -10,17 +10,17 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use podium_client::conditions::is_ready;
 use podium_types::k8s::jiff::Timestamp;
-use podium_types::kinds::podium::replicated_volume::standing::{CopyStanding, Standing};
+use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 use podium_types::{Quantity, table};
 use serde::Serialize;
 use serde_json::json;
 
 use super::objects::{NODES, text};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
-mod loss;
+mod accept_loss;
 mod persistent;
 
 const VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
@@ -32,19 +32,19 @@ pub(crate) struct Options {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Destructive: recover an unavailable volume from a stale replica, discarding newer writes.
-    AcceptLoss(loss::Options),
+    AcceptLoss(accept_loss::Options),
 }
 
 /// Draws all volumes, or runs the command.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(Command::AcceptLoss(options)) = &options.command {
-        return loss::run(dir, options);
+        return accept_loss::run(dir, options);
     }
     let api = options.at.api(dir)?;
     let (state, (all, table)) = (State::read(&api)?, persistent::list(&api)?);
@@ -63,10 +63,10 @@ struct State {
 }
 
 #[derive(Debug, Serialize)]
-struct Survey<'a> {
+struct VolumeReport<'a> {
     volumes: Vec<Volume<'a>>,
     /// Of each machine that is there and has a copy in sync.
-    machines: BTreeMap<&'a str, Cost<'a>>,
+    machines: BTreeMap<&'a str, LossImpact<'a>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -74,7 +74,7 @@ struct Volume<'a> {
     name: &'a str,
     claim: &'a str,
     bytes: u64,
-    state: Standing,
+    state: VolumeHealth,
     /// How many copies it should have.
     wanted: u32,
     /// The machine that has it open for pods.
@@ -100,7 +100,7 @@ struct Replica<'a> {
 
 /// What would happen, by claims, if a machine were lost now.
 #[derive(Debug, Default, Serialize)]
-struct Cost<'a> {
+struct LossImpact<'a> {
     /// No other machine has all of them.
     closes: Vec<&'a str>,
     /// Their pods would start elsewhere.
@@ -118,10 +118,10 @@ impl State {
         Ok(Self { volumes, ready: ready.map(str::to_owned).collect() })
     }
 
-    fn survey(&self) -> Survey<'_> {
+    fn survey(&self) -> VolumeReport<'_> {
         let mut volumes: Vec<Volume<'_>> = self.volumes.iter().map(|it| self.tell(it)).collect();
         volumes.sort_by_key(|volume| volume.claim);
-        let mut machines: BTreeMap<&str, Cost<'_>> = BTreeMap::new();
+        let mut machines: BTreeMap<&str, LossImpact<'_>> = BTreeMap::new();
         for volume in &volumes {
             let living =
                 || volume.copies.iter().filter(|it| it.ready && it.state == CopyStanding::InSync);
@@ -134,7 +134,7 @@ impl State {
                 }
             }
         }
-        Survey { volumes, machines }
+        VolumeReport { volumes, machines }
     }
 
     fn tell<'a>(&self, volume: &'a ReplicatedVolume) -> Volume<'a> {
@@ -156,7 +156,7 @@ impl State {
             name: metadata.name.as_deref().unwrap_or_default(),
             claim: &spec.claim,
             bytes: status.bytes,
-            state: Standing::of(volume, |node| self.ready.contains(node)),
+            state: VolumeHealth::of(volume, |node| self.ready.contains(node)),
             wanted: spec.replicas,
             writer: volume.writer().filter(|_| status.serving).map(|it| it.node_name.as_str()),
             copies: spec.copies.iter().map(replica).collect(),
@@ -164,12 +164,12 @@ impl State {
     }
 }
 
-fn draw(Survey { volumes, machines }: &Survey<'_>, now: Timestamp) -> String {
+fn draw(VolumeReport { volumes, machines }: &VolumeReport<'_>, now: Timestamp) -> String {
     let mut out: String = volumes.iter().map(|volume| volume.draw(now)).collect();
     if !machines.is_empty() {
         out += "\nIf a machine were lost now:\n";
     }
-    for (machine, Cost { closes, moves, weakens }) in machines {
+    for (machine, LossImpact { closes, moves, weakens }) in machines {
         let each = [
             (closes, "closed until it is back"),
             (moves, "opened elsewhere"),

@@ -9,14 +9,14 @@ use podium_client::conditions::is_ready;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::machine::Machine;
+use super::machine::MachineArgs;
 use super::objects::{MACHINES, NODES, leader, text, votes};
-use crate::connect::Where;
+use crate::connect::ClusterArgs;
 use crate::output;
 
 /// What an administrator says of a machine's vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Word {
+pub(crate) enum VoterAction {
     /// It shall vote.
     Promote,
     /// It shall not.
@@ -27,7 +27,7 @@ pub(crate) enum Word {
     Expel,
 }
 
-impl Word {
+impl VoterAction {
     /// As `spec.voting` has it, and what comes of it.
     fn told(self) -> (&'static str, &'static str) {
         match self {
@@ -50,8 +50,8 @@ impl Word {
 /// Who keeps the state.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Seats<'a> {
-    machines: Vec<Seat<'a>>,
+struct VoterReport<'a> {
+    machines: Vec<VoterRow<'a>>,
     voters: usize,
     ready_voters: usize,
     /// `None`: too many have failed already.
@@ -59,7 +59,7 @@ struct Seats<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct Seat<'a> {
+struct VoterRow<'a> {
     name: &'a str,
     role: &'static str,
     ready: bool,
@@ -69,7 +69,7 @@ struct Seat<'a> {
 }
 
 /// Draws who votes, and who may.
-pub(crate) fn list(dir: &Path, at: &Where) -> anyhow::Result<()> {
+pub(crate) fn list(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
     let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
     let seats = seats(&machines, &nodes, &leader(&api).unwrap_or_default());
@@ -77,7 +77,7 @@ pub(crate) fn list(dir: &Path, at: &Where) -> anyhow::Result<()> {
 }
 
 /// Writes the word.
-pub(crate) fn say(dir: &Path, machine: &Machine, word: Word) -> anyhow::Result<()> {
+pub(crate) fn say(dir: &Path, machine: &MachineArgs, word: VoterAction) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let (voting, outcome) = word.told();
     // To say which machines there are, if this is none.
@@ -86,7 +86,7 @@ pub(crate) fn say(dir: &Path, machine: &Machine, word: Word) -> anyhow::Result<(
     output::tell(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
 }
 
-fn seats<'a>(machines: &'a [Value], nodes: &'a [Value], leader: &str) -> Seats<'a> {
+fn seats<'a>(machines: &'a [Value], nodes: &'a [Value], leader: &str) -> VoterReport<'a> {
     let seat = |machine: &'a Value| {
         let name = text(machine, "/metadata/name");
         let node = nodes.iter().find(|node| text(node, "/metadata/name") == name);
@@ -97,17 +97,22 @@ fn seats<'a>(machines: &'a [Value], nodes: &'a [Value], leader: &str) -> Seats<'
         };
         let zone = node.map(|node| text(node, "/metadata/labels/topology.kubernetes.io~1zone"));
         let (ready, voting) = (node.is_some_and(is_ready), text(machine, "/spec/voting"));
-        Seat { name, role, ready, voting, zone: zone.unwrap_or_default() }
+        VoterRow { name, role, ready, voting, zone: zone.unwrap_or_default() }
     };
-    let machines: Vec<Seat<'a>> = machines.iter().map(seat).collect();
+    let machines: Vec<VoterRow<'a>> = machines.iter().map(seat).collect();
     let voting = machines.iter().filter(|seat| seat.role != "worker");
     let (voters, ready_voters) = (voting.clone().count(), voting.filter(|it| it.ready).count());
-    Seats { machines, voters, ready_voters, may_fail: ready_voters.checked_sub(voters / 2 + 1) }
+    VoterReport {
+        machines,
+        voters,
+        ready_voters,
+        may_fail: ready_voters.checked_sub(voters / 2 + 1),
+    }
 }
 
-fn draw(Seats { machines, voters, ready_voters, may_fail }: &Seats<'_>) -> String {
+fn draw(VoterReport { machines, voters, ready_voters, may_fail }: &VoterReport<'_>) -> String {
     let mut out = String::new();
-    for Seat { name, role, ready, voting, zone } in machines {
+    for VoterRow { name, role, ready, voting, zone } in machines {
         let voting = match *voting {
             "Preferred" => "shall vote",
             "Allowed" => "may vote",

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use clap::Args;
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use serde_json::{Value, json};
 
 use super::objects::{list, text};
 use crate::connect::api::escaped;
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 const GROUP: &str = "/apis/podium.dev/v1";
@@ -73,11 +73,11 @@ pub(crate) struct Options {
     #[command(flatten)]
     _all: super::AllNamespaces,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// A kind in lower case, and a name.
-type Named = (String, String);
+type ObjectRef = (String, String);
 
 /// Asks, tells, and ends with a code that says whether something is wrong.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -89,20 +89,20 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let namespace = namespace.unwrap_or(api.namespace());
     let Some(trouble) = worst(&api, namespace, &meant)? else {
         let about = options.about.join(" ");
-        return Err(Exit::NotFound.because(format!(
+        return Err(ExitReason::NotFound.because(format!(
             "there is no {about} that could be asked about (in namespace {namespace}); `podium why` alone says all that is wrong"
         )));
     };
     output::tell(&trouble, words(&trouble, ""))?;
     match text(&trouble, "/severity") {
         "Fine" => Ok(()),
-        "Waiting" => Err(Exit::Late.because("")),
-        _ => Err(Exit::Trouble.because("")),
+        "Waiting" => Err(ExitReason::Late.because("")),
+        _ => Err(ExitReason::Trouble.because("")),
     }
 }
 
 /// All that the words may mean; nothing without words.
-fn meant(words: &[String]) -> anyhow::Result<Vec<Named>> {
+fn meant(words: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
     let words: Vec<&str> = words.iter().flat_map(|it| it.split('/')).collect();
     let named = |kind: &str, name: &str| (kind.to_owned(), name.to_owned());
     Ok(match words[..] {
@@ -119,11 +119,13 @@ fn meant(words: &[String]) -> anyhow::Result<Vec<Named>> {
                 (None, None) => vec![named(&kind, name)],
             }
         }
-        _ => return Err(Exit::Usage.because("name one object: KIND/NAME, KIND NAME, or NAME")),
+        _ => {
+            return Err(ExitReason::Usage.because("name one object: KIND/NAME, KIND NAME, or NAME"));
+        }
     })
 }
 
-fn path(namespace: &str, (kind, name): &Named) -> String {
+fn path(namespace: &str, (kind, name): &ObjectRef) -> String {
     let namespace = match &**kind {
         "namespace" => name,
         kind if OF_THE_CLUSTER.contains(&kind) => SYSTEM,
@@ -137,13 +139,13 @@ fn path(namespace: &str, (kind, name): &Named) -> String {
 }
 
 /// Of those that are there, the one that is worst off. That a guess may not be asked about is no refusal, unless none may.
-fn worst(api: &Api, namespace: &str, meant: &[Named]) -> anyhow::Result<Option<Value>> {
+fn worst(api: &Api, namespace: &str, meant: &[ObjectRef]) -> anyhow::Result<Option<Value>> {
     let (mut found, mut denied) = (Vec::new(), Vec::new());
     for named in meant {
         match api.read(&path(namespace, named)) {
             Ok(trouble) => found.push(trouble),
-            Err(error) if Exit::of(&error) == Exit::NotFound => {}
-            Err(error) if Exit::of(&error) == Exit::Denied => denied.push(error),
+            Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {}
+            Err(error) if ExitReason::of(&error) == ExitReason::Denied => denied.push(error),
             Err(error) => return Err(error),
         }
     }
@@ -166,7 +168,7 @@ fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     let (found, place) = match namespace {
         Some(namespace) => within(namespace)?,
         None => match api.read(&format!("{GROUP}/troubles")) {
-            Err(error) if Exit::of(&error) == Exit::Denied => within(api.namespace())?,
+            Err(error) if ExitReason::of(&error) == ExitReason::Denied => within(api.namespace())?,
             list => (list?, String::new()),
         },
     };
@@ -182,7 +184,7 @@ fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     parts.extend((more > 0).then(|| format!("{more} more are left out.\n")));
     parts.extend((!is_wrong).then(|| format!("Nothing is wrong{place}.\n")));
     output::tell(&json!({"troubles": troubles, "more": more}), parts.join("\n"))?;
-    if is_wrong { Err(Exit::Trouble.because("")) } else { Ok(()) }
+    if is_wrong { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
 }
 
 /// `place` is where it is, if the reader has not said that.

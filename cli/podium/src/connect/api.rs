@@ -8,12 +8,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use podium_client::exit::Exit;
-use podium_client::https::{Answer, Events, Https, Session};
+use podium_client::exit::ExitReason;
+use podium_client::https::{Events, HttpResponse, HttpsClient, Session};
 use podium_client::kubeconfig::Context;
 use serde_json::Value;
 
-use super::login::Login;
+use super::login::ClientAuth;
 use super::servers::{self, Server};
 use crate::progress;
 
@@ -36,7 +36,7 @@ pub(crate) struct Api {
     servers: Vec<Server>,
     /// Which of them is asked first.
     current: AtomicUsize,
-    login: Mutex<Login>,
+    login: Mutex<ClientAuth>,
 }
 
 impl Api {
@@ -44,7 +44,7 @@ impl Api {
     pub(crate) fn new(context: Context) -> anyhow::Result<Self> {
         let servers =
             servers::resolve(&context.servers()).with_context(|| silent(&context.name))?;
-        let login = Mutex::new(Login::of(&context)?);
+        let login = Mutex::new(ClientAuth::of(&context)?);
         Ok(Self { context, servers, current: AtomicUsize::new(0), login })
     }
 
@@ -66,7 +66,7 @@ impl Api {
     }
 
     /// GETs `path`; a refusal is an answer too.
-    pub(crate) fn get(&self, path: &str) -> anyhow::Result<Answer> {
+    pub(crate) fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
         self.request("GET", path, "application/json", &[])
     }
 
@@ -108,20 +108,20 @@ impl Api {
         path: &str,
         kind: &str,
         body: &[u8],
-    ) -> anyhow::Result<Answer> {
+    ) -> anyhow::Result<HttpResponse> {
         let headers = format!("Content-Type: {kind}\r\nContent-Length: {}\r\n", body.len());
         let ask = || progress::during(WAITING, || self.exchange(method, path, &headers, body));
         let answer = ask()?;
-        if answer.status != 401 || !Login::can_change(&self.context) {
+        if answer.status != 401 || !ClientAuth::can_change(&self.context) {
             return Ok(answer);
         }
-        let login = Login::of(&self.context)?;
+        let login = ClientAuth::of(&self.context)?;
         *self.login.lock().unwrap_or_else(PoisonError::into_inner) = login;
         ask()
     }
 
     /// An answer that goes on for as long as it likes; the inner error is one that has an end, or a refusal.
-    pub(crate) fn follow(&self, path: &str) -> anyhow::Result<Result<Events, Answer>> {
+    pub(crate) fn follow(&self, path: &str) -> anyhow::Result<Result<Events, HttpResponse>> {
         progress::during(WAITING, || self.begin("GET", path, "", None)?.events())
     }
 
@@ -134,12 +134,12 @@ impl Api {
         limit: Option<Duration>,
     ) -> anyhow::Result<Session> {
         ensure!(path.bytes().all(|it| it.is_ascii_graphic()), "{path:?} names nothing");
-        let Login { tls, token } =
+        let ClientAuth { tls, token } =
             self.login.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let name = self.context.cluster["tls-server-name"].as_str().map(str::to_owned);
         let connect = move |server: &Server| {
             let name = name.as_deref().unwrap_or(&server.name);
-            Https::with_config(server.address, name, tls.clone())?.session_within(READ_LIMIT)
+            HttpsClient::with_config(server.address, name, tls.clone())?.session_within(READ_LIMIT)
         };
         let found = servers::first(&self.servers, self.current.load(Ordering::Relaxed), connect);
         let (index, mut session) = found.with_context(|| silent(&self.context.name))?;
@@ -161,7 +161,7 @@ impl Api {
         path: &str,
         headers: &str,
         body: &[u8],
-    ) -> anyhow::Result<Answer> {
+    ) -> anyhow::Result<HttpResponse> {
         let reads = method == "GET";
         let limit = if reads { READ_LIMIT } else { WRITE_LIMIT };
         let mut may_repeat = reads && self.servers.len() > 1;
@@ -182,17 +182,17 @@ impl Api {
             _ => "it may have done what was asked: look before you ask again",
         };
         let (name, why) = (&self.context.name, servers::words(error));
-        Exit::Unreachable.because(format!("cluster {name} has not answered ({why}); {next}"))
+        ExitReason::Unreachable.because(format!("cluster {name} has not answered ({why}); {next}"))
     }
 }
 
 /// A successful answer's object.
-pub(crate) fn json(answer: &Answer) -> anyhow::Result<Value> {
+pub(crate) fn json(answer: &HttpResponse) -> anyhow::Result<Value> {
     serde_json::from_str(&text(answer)?).context("the cluster's answer is no JSON")
 }
 
 /// A successful answer's text; what is refused is an error in the API's words.
-pub(crate) fn text(answer: &Answer) -> anyhow::Result<String> {
+pub(crate) fn text(answer: &HttpResponse) -> anyhow::Result<String> {
     let text = String::from_utf8_lossy(&answer.body).into_owned();
     if (200..300).contains(&answer.status) {
         return Ok(text);
@@ -201,14 +201,14 @@ pub(crate) fn text(answer: &Answer) -> anyhow::Result<String> {
     let words = refusal["message"].as_str();
     let words = words.map_or_else(|| format!("HTTP {}", answer.status), str::to_owned);
     Err(match answer.status {
-        401 => Exit::Denied.because(format!(
+        401 => ExitReason::Denied.because(format!(
             "the cluster does not know you ({words}): sign in again, or ask an administrator for a new kubeconfig"
         )),
-        403 => Exit::Denied
+        403 => ExitReason::Denied
             .because(format!("{words}; `kubectl auth can-i --list` says what you may do")),
-        404 => Exit::NotFound.because(words),
-        503 => Exit::Trouble.because(words),
-        _ => Exit::Failed.because(words),
+        404 => ExitReason::NotFound.because(words),
+        503 => ExitReason::Trouble.because(words),
+        _ => ExitReason::Failed.because(words),
     })
 }
 
@@ -233,13 +233,14 @@ mod tests {
 
     #[test]
     fn refusal_is_told_in_the_apis_words_and_has_its_code() {
-        let answer = |status, body: &str| Answer { status, body: body.as_bytes().to_vec() };
+        let answer = |status, body: &str| HttpResponse { status, body: body.as_bytes().to_vec() };
         assert_eq!(text(&answer(200, "[    0.1] hi\n")).expect("a log"), "[    0.1] hi\n");
         let refused = |status, body| text(&answer(status, body)).expect_err("refused");
         let message = r#"{"kind":"Status","message":"2 boots of n2 are kept"}"#;
         assert_eq!(refused(400, message).to_string(), "2 boots of n2 are kept");
         assert_eq!(refused(502, "<html>").to_string(), "HTTP 502");
-        let codes = [400, 401, 403, 404, 503].map(|status| Exit::of(&refused(status, message)));
+        let codes =
+            [400, 401, 403, 404, 503].map(|status| ExitReason::of(&refused(status, message)));
         assert_eq!(codes.map(|code| code as u8), [1, 4, 4, 5, 6]);
     }
 

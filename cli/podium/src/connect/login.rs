@@ -6,9 +6,9 @@ use std::io::{IsTerminal as _, Read as _};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{Context, pem};
-use podium_tls::Trust;
+use podium_tls::TrustStore;
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -23,12 +23,12 @@ const PLUG_IN_BYTES_MAX: u64 = 1 << 20;
 
 /// What goes into each connection, and each request.
 #[derive(Clone)]
-pub(super) struct Login {
+pub(super) struct ClientAuth {
     pub(super) tls: ClientConfig,
     pub(super) token: Option<String>,
 }
 
-impl Login {
+impl ClientAuth {
     /// Reads the files, and runs the plug-in.
     pub(super) fn of(Context { cluster, user, .. }: &Context) -> anyhow::Result<Self> {
         let is_set = |field: &&str| !cluster[*field].is_null() || !user[*field].is_null();
@@ -44,7 +44,7 @@ impl Login {
         };
         if user["exec"].is_object() && token.is_none() && certificate.is_none() {
             let made = plug_in(&user["exec"], cluster)
-                .map_err(|error| Exit::Denied.because(format!("{error:#}")))?;
+                .map_err(|error| ExitReason::Denied.because(format!("{error:#}")))?;
             let field = |name: &str| made[name].as_str().map(str::to_owned);
             token = field("token");
             certificate = field("clientCertificateData").zip(field("clientKeyData"));
@@ -76,9 +76,9 @@ fn trust(cluster: &Value) -> anyhow::Result<ConfigBuilder<ClientConfig, WantsCli
                 "the kubeconfig has both an authority and `insecure-skip-tls-verify`: take one out"
             )
         }
-        Some(authority) => Trust::only(authority).context("the cluster's authority")?,
-        None if is_insecure => Trust::skip_verify(),
-        None => Trust::system(),
+        Some(authority) => TrustStore::only(authority).context("the cluster's authority")?,
+        None if is_insecure => TrustStore::skip_verify(),
+        None => TrustStore::system(),
     };
     Ok(trusted.builder())
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 
 /// Where machines serve the API.
 pub(crate) const PORT: u16 = 6443;
@@ -54,7 +54,7 @@ pub(super) fn resolve(urls: &[String]) -> anyhow::Result<Vec<Server>> {
         }
     }
     all.truncate(SERVERS_MAX);
-    if all.is_empty() { Err(Exit::Unreachable.because(failures.join("; "))) } else { Ok(all) }
+    if all.is_empty() { Err(ExitReason::Unreachable.because(failures.join("; "))) } else { Ok(all) }
 }
 
 /// The first server, from `begin` on and around, with which `attempt` succeeds. Attempts that lose run to their end unheard.
@@ -80,7 +80,7 @@ pub(super) fn first<T: Send + 'static>(
     }
     drop(tell);
     let found = told.iter().find_map(hear);
-    found.ok_or_else(|| Exit::Unreachable.because(failures.join("; ")))
+    found.ok_or_else(|| ExitReason::Unreachable.because(failures.join("; ")))
 }
 
 /// What the kernel calls a socket's deadline (socket(7), `SO_RCVTIMEO`) tells nobody anything.
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn if_none_answers_each_is_named() {
         let error = first::<()>(&servers(2), 0, |_| anyhow::bail!("refused")).expect_err("none");
-        assert_eq!(Exit::of(&error), Exit::Unreachable);
+        assert_eq!(ExitReason::of(&error), ExitReason::Unreachable);
         for words in ["10.0.0.1:0: refused", "10.0.0.1:1: refused"] {
             assert!(error.to_string().contains(words), "{error}");
         }

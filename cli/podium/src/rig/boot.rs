@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// What one machine has told so far.
 #[derive(Debug, Default)]
-pub(crate) struct Boot {
+pub(crate) struct BootProgress {
     /// Phases in their order, with milliseconds.
     phases: Vec<(String, u64)>,
     /// Seconds since the kernel started.
@@ -14,7 +14,7 @@ pub(crate) struct Boot {
     report: Option<String>,
 }
 
-impl Boot {
+impl BootProgress {
     /// The line's news, if it is any: an address, a phase that failed, and whatever changes in what the node says, which is
     /// whom it sees and who is missing as long as there is no cluster.
     pub(crate) fn hear(&mut self, line: &str) -> Option<String> {
@@ -50,7 +50,7 @@ impl Boot {
     }
 }
 
-/// Whether a line from [`Boot::hear`] is shown without `--verbose`: readiness, a failed phase, or a shutdown.
+/// Whether a line from [`BootProgress::hear`] is shown without `--verbose`: readiness, a failed phase, or a shutdown.
 pub(crate) fn is_milestone(line: &str) -> bool {
     line.starts_with("ready") || line.starts_with("powering off") || line.contains(": !!")
 }
@@ -102,14 +102,14 @@ fn phase(text: &str) -> Option<(&str, u64, &str)> {
 
 /// The phases of all machines next to each other, in milliseconds, and when each had its address and was ready, in seconds
 /// since its kernel started.
-pub(crate) fn table(boots: &[(String, &Boot)]) -> String {
+pub(crate) fn table(boots: &[(String, &BootProgress)]) -> String {
     let mut names: Vec<&str> = Vec::new();
     for (name, _) in boots.iter().flat_map(|(_, boot)| &boot.phases) {
         if !names.contains(&name.as_str()) {
             names.push(name);
         }
     }
-    let row = |name: &str, cell: &dyn Fn(&Boot) -> Option<String>| {
+    let row = |name: &str, cell: &dyn Fn(&BootProgress) -> Option<String>| {
         let cells = boots.iter().map(|(_, boot)| cell(boot).unwrap_or_else(|| "-".to_owned()));
         let cells: String = cells.map(|cell| format!("{cell:>10}")).collect();
         format!("{name:12}{cells}")
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn addresses_failures_and_changes_of_the_report_are_news() {
-        let mut boot = Boot::default();
+        let mut boot = BootProgress::default();
         let news: Vec<String> = [
             "[   3.827] root         2 ms  can be pivoted",
             "[    6.972065] reboot: Power down",
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn the_table_has_a_column_for_each_machine() {
-        let (mut one, mut two) = (Boot::default(), Boot::default());
+        let (mut one, mut two) = (BootProgress::default(), BootProgress::default());
         one.hear("[   3.827] root         2 ms  can be pivoted");
         one.hear("[   7.000] node n1 is ready: ");
         two.hear("[   3.827] late        30 ms  10 loaded");

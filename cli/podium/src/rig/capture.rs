@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use clap::Args;
 use podium_local_cluster::layout::Layout;
-use podium_local_cluster::links::End;
+use podium_local_cluster::links::LinkEnd;
 use serde_json::json;
 
-use crate::rig::Name;
+use crate::rig::NameArgs;
 use crate::rig::control::{self, Event, Request};
 use crate::{output, progress};
 
@@ -21,9 +21,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    name: Name,
+    name: NameArgs,
     /// Machine names or `host`. Defaults to all traffic.
-    between: Vec<End>,
+    between: Vec<LinkEnd>,
     /// Output file in pcap format.
     #[arg(long, default_value = "podium.pcap")]
     out: PathBuf,

@@ -8,10 +8,10 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::layout::Layout;
-use podium_local_cluster::links::End;
+use podium_local_cluster::links::LinkEnd;
 use serde::{Deserialize, Serialize};
 
 use crate::progress;
@@ -29,7 +29,7 @@ pub(crate) enum Request {
     /// Capture what passes between `between`, or between all.
     Capture {
         /// Machines and the host.
-        between: Vec<End>,
+        between: Vec<LinkEnd>,
     },
     /// End a capture and write it.
     EndCapture {
@@ -127,7 +127,7 @@ pub(crate) struct MachineStatus {
 /// One request to the owner of a rig, and its answer.
 pub(crate) fn ask(rig: &Layout, request: &Request) -> anyhow::Result<Event> {
     let Some(mut connection) = Connection::open(&rig.cluster())? else {
-        return Err(Exit::Unreachable.because(format!(
+        return Err(ExitReason::Unreachable.because(format!(
             "the rig {name} is not up: `podium up --name {name}` boots it in QEMU",
             name = rig.name()
         )));

@@ -7,18 +7,18 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::layout::Layout;
-use podium_local_cluster::links::{self, End, LinkFault, parse_machine};
+use podium_local_cluster::links::{self, LinkEnd, LinkFault, parse_machine};
 use serde_json::json;
 
 use crate::output;
-use crate::rig::Name;
+use crate::rig::NameArgs;
 use crate::rig::control::{self, Event, Request};
 
 /// Of which cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    name: Name,
+    name: NameArgs,
     #[command(subcommand)]
     kind: Kind,
 }
@@ -40,11 +40,11 @@ enum Kind {
         jitter: Duration,
     },
     /// Drop a share of the frames on a link.
-    Loss(Rated),
+    Loss(LinkRateArgs),
     /// Duplicate a share of the frames on a link.
-    Duplicate(Rated),
+    Duplicate(LinkRateArgs),
     /// Reorder a share of the frames on a link.
-    Reorder(Rated),
+    Reorder(LinkRateArgs),
     /// Silently drop packets above a size (an MTU black hole).
     Mtu {
         #[command(flatten)]
@@ -67,9 +67,9 @@ enum Kind {
     /// Remove link faults: all, one machine's, or those between two machines.
     Heal {
         /// One end of the link.
-        from: Option<End>,
+        from: Option<LinkEnd>,
         /// The other end.
-        to: Option<End>,
+        to: Option<LinkEnd>,
     },
     /// Pause a machine's CPUs.
     Pause(Machine),
@@ -93,7 +93,7 @@ enum Kind {
     Time {
         /// Offset from the host's time, such as 1d, 90s or -2h; `now` for none; `silent` to stop responding.
         #[arg(value_parser = time, allow_hyphen_values = true)]
-        time: Time,
+        time: ClockOffset,
     },
     /// Skew one machine's clock. Takes effect within a minute.
     Skew {
@@ -105,7 +105,7 @@ enum Kind {
         by: i64,
     },
     /// Stop the upstream DNS server from responding.
-    SilentNames(Undo),
+    SilentNames(HealArgs),
     /// Throttle a machine's disk.
     SlowDisk {
         #[command(flatten)]
@@ -114,14 +114,14 @@ enum Kind {
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         requests: u32,
         #[command(flatten)]
-        undo: Undo,
+        undo: HealArgs,
     },
     /// Add a network interface without a driver at the machine's next boot.
     StrangeCard {
         #[command(flatten)]
         machine: Machine,
         #[command(flatten)]
-        undo: Undo,
+        undo: HealArgs,
     },
     /// Destructive: replace a powered-off machine's disk with a blank one.
     ReplaceDisk(Machine),
@@ -139,7 +139,7 @@ struct Machine {
 }
 
 #[derive(Debug, Args)]
-struct Undo {
+struct HealArgs {
     /// Remove this fault.
     #[arg(long)]
     heal: bool,
@@ -148,17 +148,17 @@ struct Undo {
 #[derive(Debug, Args)]
 struct Link {
     /// One end of the link.
-    from: End,
+    from: LinkEnd,
     /// The other end, or `all` for every other machine.
     #[arg(value_parser = other)]
-    to: Other,
+    to: LinkPeer,
     /// Affect only traffic from FROM to TO.
     #[arg(long)]
     one_way: bool,
 }
 
 #[derive(Debug, Args)]
-struct Rated {
+struct LinkRateArgs {
     #[command(flatten)]
     link: Link,
     /// Share of frames, such as 10% or 0.5%.
@@ -168,14 +168,14 @@ struct Rated {
 
 /// A link's second end; `None` means all machines.
 #[derive(Clone, Copy, Debug)]
-struct Other(Option<End>);
+struct LinkPeer(Option<LinkEnd>);
 
 /// Milliseconds from the host's time; `None`: nobody is told.
 #[derive(Clone, Copy, Debug)]
-struct Time(Option<i64>);
+struct ClockOffset(Option<i64>);
 
 #[derive(Clone, Debug)]
-struct Group(Vec<End>);
+struct Group(Vec<LinkEnd>);
 
 impl Link {
     fn path(&self) -> links::Path {
@@ -240,16 +240,16 @@ fn machine(text: &str) -> anyhow::Result<u16> {
     parse_machine(text)
 }
 
-fn other(text: &str) -> anyhow::Result<Other> {
-    if text == "all" { Ok(Other(None)) } else { Ok(Other(Some(text.parse()?))) }
+fn other(text: &str) -> anyhow::Result<LinkPeer> {
+    if text == "all" { Ok(LinkPeer(None)) } else { Ok(LinkPeer(Some(text.parse()?))) }
 }
 
 fn group(text: &str) -> anyhow::Result<Group> {
     Ok(Group(text.split(',').map(str::parse).collect::<anyhow::Result<_>>()?))
 }
 
-fn time(text: &str) -> anyhow::Result<Time> {
-    Ok(Time((text != "silent").then(|| offset(text)).transpose()?))
+fn time(text: &str) -> anyhow::Result<ClockOffset> {
+    Ok(ClockOffset((text != "silent").then(|| offset(text)).transpose()?))
 }
 
 /// `90s`, `-2h` or `now`, in milliseconds.
@@ -294,24 +294,24 @@ mod tests {
     use clap::Parser;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct FaultCommandLine {
         #[command(flatten)]
         options: Options,
     }
 
     fn parsed(words: &str) -> Fault {
-        let line = Line::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
+        let line = FaultCommandLine::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
         fault(line.expect(words).options.kind).expect("a fault")
     }
 
-    const N1: End = End::Machine(0);
-    const N2: End = End::Machine(1);
+    const N1: LinkEnd = LinkEnd::Machine(0);
+    const N2: LinkEnd = LinkEnd::Machine(1);
 
     #[test]
     fn what_an_operator_writes_is_what_happens() {
         let both = links::Path { from: N1, to: Some(N2), one_way: false };
         let all = links::Path { from: N1, to: None, one_way: true };
-        let host = links::Path { from: N1, to: Some(End::Host), one_way: false };
+        let host = links::Path { from: N1, to: Some(LinkEnd::Host), one_way: false };
         let (delay, jitter) = (Duration::from_millis(1500), Duration::from_millis(20));
         for (words, expected) in [
             ("cut n1 n2", Fault::Link(LinkFault::Cut(both))),
@@ -324,7 +324,7 @@ mod tests {
             ),
             (
                 "partition n1 n2,host",
-                Fault::Link(LinkFault::Partition(vec![vec![N1], vec![N2, End::Host]])),
+                Fault::Link(LinkFault::Partition(vec![vec![N1], vec![N2, LinkEnd::Host]])),
             ),
             ("heal", Fault::Link(LinkFault::Heal(None))),
             ("heal n1 n2", Fault::Link(LinkFault::Heal(Some(both)))),
@@ -349,7 +349,8 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         for words in ["cut n1", "cut n1 3", "delay n1 n2 fast", "loss n1 n2 101%", "pause host"] {
-            let line = Line::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
+            let line =
+                FaultCommandLine::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
             assert!(line.is_err(), "{words}");
         }
     }

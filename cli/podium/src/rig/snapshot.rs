@@ -6,25 +6,25 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::snapshot::{self, LoadOptions};
 use podium_local_cluster::{Cluster, Snapshot};
 use serde_json::json;
 
-use crate::cluster::load::Archives;
+use crate::cluster::load_image::Archives;
 use crate::rig::control::{self, Event, Request};
 use crate::rig::network::{Access, Network};
-use crate::rig::{Name, up};
+use crate::rig::{NameArgs, up};
 use crate::{cluster_name, output, progress};
 
 /// What to do with a snapshot.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Snapshot a cluster's machines, disks and network. Pauses it for a few seconds.
-    Save(Save),
+    Save(SaveArgs),
     /// Start a new local cluster from a snapshot.
-    Load(Load),
+    Load(LoadArgs),
     /// List snapshots.
     List,
     /// Destructive: delete a snapshot. Clusters started from it are unaffected.
@@ -37,9 +37,9 @@ pub(crate) enum Command {
 
 /// Which cluster, and what the snapshot is called.
 #[derive(Debug, Args)]
-pub(crate) struct Save {
+pub(crate) struct SaveArgs {
     #[command(flatten)]
-    name: Name,
+    name: NameArgs,
     /// The snapshot's name.
     #[arg(value_parser = cluster_name)]
     snapshot: String,
@@ -47,9 +47,9 @@ pub(crate) struct Save {
 
 /// Which snapshot, and what the new cluster is called.
 #[derive(Debug, Args)]
-pub(crate) struct Load {
+pub(crate) struct LoadArgs {
     #[command(flatten)]
-    pub(crate) name: Name,
+    pub(crate) name: NameArgs,
     /// The snapshot's name.
     #[arg(value_parser = cluster_name)]
     snapshot: String,
@@ -66,7 +66,7 @@ pub(crate) struct Load {
     merge: bool,
 }
 
-impl Load {
+impl LoadArgs {
     /// The cluster, with its machines going on.
     pub(crate) fn start(&self, layout: Layout) -> anyhow::Result<Cluster> {
         let snapshot = Snapshot::open(&layout.snapshots().join(&self.snapshot))?;
@@ -153,7 +153,7 @@ fn remove(snapshots: &Path, name: &str) -> anyhow::Result<()> {
     if !folder.exists() {
         let words =
             format!("there is no snapshot {name}; `podium snapshot list` shows what there is");
-        return Err(Exit::NotFound.because(words));
+        return Err(ExitReason::NotFound.because(words));
     }
     progress::during("deleting", || std::fs::remove_dir_all(&folder))
         .with_context(|| format!("remove {}", folder.display()))?;

@@ -19,7 +19,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::progress;
-use crate::rig::boot::{self, Boot};
+use crate::rig::boot::{self, BootProgress};
 use crate::rig::control::{self, Connection, Event, Request};
 use crate::rig::{snapshot, up};
 
@@ -41,14 +41,14 @@ const TURN: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
 /// How a rig begins.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Beginning {
+pub(crate) enum StartMode {
     /// Its machines boot.
     Up(Box<up::Options>),
     /// They go on from a snapshot.
-    Load(snapshot::Load),
+    Load(snapshot::LoadArgs),
 }
 
-impl Beginning {
+impl StartMode {
     fn name(&self) -> &str {
         match self {
             Self::Up(options) => &options.name.name,
@@ -73,7 +73,7 @@ impl Beginning {
 }
 
 /// Runs a rig until it is told to end.
-pub(crate) fn run(dir: &Path, beginning: &Beginning) -> anyhow::Result<()> {
+pub(crate) fn run(dir: &Path, beginning: &StartMode) -> anyhow::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.map(|it| it.max(DESCRIPTORS).min(maximum.unwrap_or(u64::MAX)));
     setrlimit(Resource::Nofile, Rlimit { current, maximum }).context("raise RLIMIT_NOFILE")?;
@@ -118,7 +118,7 @@ struct Supervisor {
 
 /// What a turn leads to.
 #[derive(PartialEq, Eq)]
-enum Turn {
+enum LoopControl {
     Next,
     Down,
 }
@@ -126,7 +126,7 @@ enum Turn {
 impl Supervisor {
     fn start(
         layout: Layout,
-        beginning: &Beginning,
+        beginning: &StartMode,
         listener: UnixListener,
         stop: Arc<AtomicBool>,
         starter: &mut Connection,
@@ -134,12 +134,12 @@ impl Supervisor {
         let started = Instant::now();
         let mut cluster = beginning.start(layout)?;
         let on = format!("{} machine(s) on; {}", cluster.on().len(), cluster.accelerator().1);
-        let booted = matches!(beginning, Beginning::Up(_));
+        let booted = matches!(beginning, StartMode::Up(_));
         let mut rig = RigState::new(cluster);
         if !booted {
             rig.hear();
         }
-        let verbose = matches!(beginning, Beginning::Up(options) if options.verbose);
+        let verbose = matches!(beginning, StartMode::Up(options) if options.verbose);
         let supervisor = Self { rig, listener, stop, started, verbose };
         supervisor.say(starter, on)?;
         for limitation in supervisor.rig.cluster.limitations() {
@@ -149,7 +149,7 @@ impl Supervisor {
     }
 
     fn boot_and_serve(mut self, starter: &mut Connection) -> anyhow::Result<()> {
-        if self.boot(starter)? == Turn::Down {
+        if self.boot(starter)? == LoopControl::Down {
             return Ok(());
         }
         let kubeconfig = self.rig.cluster.write_kubeconfig()?;
@@ -160,7 +160,7 @@ impl Supervisor {
         starter.send(&Event::Ready { seconds, kubeconfig, phases })?;
         while !self.stop.load(Ordering::Relaxed) {
             self.rig.hear();
-            if self.turn()? == Turn::Down {
+            if self.turn()? == LoopControl::Down {
                 return Ok(());
             }
         }
@@ -171,7 +171,7 @@ impl Supervisor {
     fn wait_for_reports(&mut self, starter: &mut Connection) -> anyhow::Result<()> {
         let all_say_so = || {
             self.tell(starter)?;
-            Ok(self.rig.boots().all(Boot::is_ready).then_some(()))
+            Ok(self.rig.boots().all(BootProgress::is_ready).then_some(()))
         };
         progress::until(REPORT_LIMIT, Duration::from_millis(50), all_say_so).map(drop)
     }
@@ -187,14 +187,14 @@ impl Supervisor {
     }
 
     /// Until every machine that is meant to run is Ready.
-    fn boot(&mut self, starter: &mut Connection) -> anyhow::Result<Turn> {
+    fn boot(&mut self, starter: &mut Connection) -> anyhow::Result<LoopControl> {
         let machines = u32::try_from(self.rig.cluster.machines().len()).unwrap_or(u32::MAX);
         let limit = READY_LIMIT + READY_LIMIT_EACH * machines;
         loop {
             self.tell(starter)?;
             let missing = self.rig.cluster.not_ready();
             if missing.as_ref().is_ok_and(Vec::is_empty) {
-                return Ok(Turn::Next);
+                return Ok(LoopControl::Next);
             }
             if self.stop.load(Ordering::Relaxed) || hung_up(starter) {
                 bail!("taken down before it was ready");
@@ -214,24 +214,24 @@ impl Supervisor {
                 let consoles = self.rig.cluster.consoles();
                 bail!("not ready after {}s: {why}\n{consoles}", limit.as_secs());
             }
-            if self.turn()? == Turn::Down {
+            if self.turn()? == LoopControl::Down {
                 bail!("taken down before it was ready");
             }
         }
     }
 
     /// Waits a moment for a client, and answers it.
-    fn turn(&mut self) -> anyhow::Result<Turn> {
+    fn turn(&mut self) -> anyhow::Result<LoopControl> {
         let ready = {
             let mut fds = [PollFd::new(&self.listener, PollFlags::IN)];
             poll(&mut fds, Some(&TURN)).unwrap_or(0)
         };
         if ready == 0 {
-            return Ok(Turn::Next);
+            return Ok(LoopControl::Next);
         }
         let mut client = Connection::new(self.listener.accept()?.0);
         // A client that went away in between is no reason to end.
-        Ok(self.rig.answer(&mut client).unwrap_or(Turn::Next))
+        Ok(self.rig.answer(&mut client).unwrap_or(LoopControl::Next))
     }
 
     fn say(&self, starter: &mut Connection, text: String) -> anyhow::Result<()> {

@@ -15,16 +15,16 @@ use podium_local_cluster::boot::Firmware;
 use podium_local_cluster::cluster::Application;
 use podium_local_cluster::cluster::port_forward::PortForward;
 use podium_local_cluster::layout::Layout;
-use podium_local_cluster::topology::{Subnet, Wiring};
+use podium_local_cluster::topology::{Subnet, Topology};
 use podium_local_cluster::{ClusterOptions, Provider, native};
 use serde_json::json;
 
-use crate::cluster::load::Archives;
-use crate::connect::Secrets;
+use crate::cluster::load_image::Archives;
+use crate::connect::SecretsDir;
 use crate::kubeconfig_merge;
 use crate::rig::control::{self, Connection, Event, Request};
 use crate::rig::network::{Access, Network};
-use crate::rig::{self, Name, disk};
+use crate::rig::{self, NameArgs, disk};
 use crate::{output, progress};
 
 /// What the supervisor has said, in the cluster's folder.
@@ -36,7 +36,7 @@ const SUPERVISOR_LIMIT: Duration = Duration::from_secs(30);
 #[derive(Debug, Args, Clone)]
 pub(crate) struct Options {
     #[command(flatten)]
-    pub(crate) name: Name,
+    pub(crate) name: NameArgs,
     /// How to run the machines: `qemu` (virtual machines) or `native` (namespaces on the host's kernel; needs root). Defaults to
     /// the provider of an existing cluster, otherwise `qemu`.
     #[arg(long)]
@@ -110,9 +110,9 @@ pub(crate) struct Options {
 
 /// What to end.
 #[derive(Debug, Args)]
-pub(crate) struct Down {
+pub(crate) struct DownArgs {
     #[command(flatten)]
-    name: Name,
+    name: NameArgs,
     /// Power off without a graceful shutdown.
     #[arg(long)]
     force: bool,
@@ -144,7 +144,7 @@ impl Options {
             outside,
             machine,
             disk_mebibytes: disk::prepare(&layout, self.nodes, self.disk)?,
-            wiring: Wiring { subnets, ipv6: self.ipv6 },
+            wiring: Topology { subnets, ipv6: self.ipv6 },
             machines: self.nodes,
             memory_mebibytes: self.memory,
             processors: self.cpus,
@@ -271,7 +271,7 @@ pub(crate) fn start(
     if let Err(error) = kubeconfig_merge::renew(layout) {
         progress::note(format!("a kubeconfig still has the rig's old port: {error:#}"));
     }
-    let loaded = images.load(|| Secrets::of(layout).api(dir));
+    let loaded = images.load(|| SecretsDir::of(layout).api(dir));
     loaded.with_context(|| format!("cluster {name} is up, but without all its images"))?;
     let words = if merges {
         let file = kubeconfig_merge::target(None, dir)?;
@@ -289,7 +289,7 @@ pub(crate) fn start(
 }
 
 /// Ends a cluster; its disks stay unless they are to be deleted.
-pub(crate) fn down(dir: &Path, Down { name, force, delete }: &Down) -> anyhow::Result<()> {
+pub(crate) fn down(dir: &Path, DownArgs { name, force, delete }: &DownArgs) -> anyhow::Result<()> {
     let name = &name.name;
     let layout = Layout::new(dir, name)?;
     if rig::find(dir, name).is_none() && layout.cluster().join("worker.yaml").exists() {

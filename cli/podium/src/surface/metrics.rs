@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use podium_telemetry::{Page, containers, machine};
+use podium_telemetry::{Exposition, containers, machine};
 
 use super::{Surface, repository};
 
@@ -36,7 +36,7 @@ const PROCFS: [(&str, &str); 5] = [
 
 #[test]
 fn metric_names_match_their_snapshot() -> anyhow::Result<()> {
-    let (mut surface, mut page) = (Surface::default(), Page::default());
+    let (mut surface, mut page) = (Surface::default(), Exposition::default());
     let procfs = tempfile::tempdir()?;
     fs::create_dir(procfs.path().join("pressure"))?;
     PROCFS.iter().try_for_each(|(name, text)| fs::write(procfs.path().join(name), text))?;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use podium_qemu_tests::terminal::Terminal;
 use serde_json::{Value, json};
 
-use crate::world::{MACHINES, World, user};
+use crate::fixture::{Fixture, MACHINES, user};
 
 #[test]
 fn status_asks_who_is_not_well_and_can_be_checked() {
-    let world = World::new();
+    let world = Fixture::new();
     let picture = world.run("status").ok();
     assert!(picture.starts_with("cluster podium: 1 of 2 nodes Ready\n"), "{picture}");
     let machines = world.json("status")["machines"].take();
@@ -25,7 +25,7 @@ fn status_asks_who_is_not_well_and_can_be_checked() {
 
 #[test]
 fn why_tells_cause_and_next_step_and_ends_with_how_bad_it_is() {
-    let world = World::new();
+    let world = Fixture::new();
     let all = world.run("why");
     assert!(all.out.starts_with("Critical: NodeDown\n  Node n2 is silent"), "{all:?}");
     assert!(all.out.contains("\n  Next: Check its power") && all.code == 6, "{all:?}");
@@ -44,7 +44,7 @@ fn why_tells_cause_and_next_step_and_ends_with_how_bad_it_is() {
 
 #[test]
 fn a_list_is_read_to_its_last_page() {
-    let world = World::new();
+    let world = Fixture::new();
     for number in 0..500 {
         world.send("POST", MACHINES, &json!({"metadata": {"name": format!("m{number}")}}));
     }
@@ -53,7 +53,7 @@ fn a_list_is_read_to_its_last_page() {
 
 #[test]
 fn machines_are_told_and_asked() {
-    let world = World::new();
+    let world = Fixture::new();
     assert_eq!(world.run("promote n2").ok(), "n2 gets the next vote\n");
     let voters = world.json("voters");
     assert_eq!(
@@ -79,7 +79,7 @@ fn machines_are_told_and_asked() {
 
 #[test]
 fn an_image_is_handed_over_or_named() {
-    let world = World::new();
+    let world = Fixture::new();
     world.write("work/new.efi", &"x".repeat(600_000));
     world.write("work/new.efi.sig", "a+b/=\n");
     world
@@ -93,7 +93,7 @@ fn an_image_is_handed_over_or_named() {
 
 #[test]
 fn a_person_gets_the_way_to_the_cluster_and_nothing_of_who_let_them_in() {
-    let world = World::new();
+    let world = Fixture::new();
     let config = world.json("user add anna --role view --namespace default");
     assert_eq!(config["clusters"][0]["cluster"]["server"], world.url);
     assert_eq!(config["contexts"][0]["context"]["namespace"], "default");
@@ -107,7 +107,7 @@ fn a_person_gets_the_way_to_the_cluster_and_nothing_of_who_let_them_in() {
 
 #[test]
 fn top_is_one_plain_frame_of_what_one_may_see() {
-    let world = World::new();
+    let world = Fixture::new();
     let frame = world.run("top").ok();
     assert!(frame.contains("250m  [###.......]  25%   512Mi  [#####.....]  50%"), "{frame}");
     assert!(frame.contains("! default/web") && !frame.contains('\u{1b}'), "{frame}");
@@ -132,7 +132,7 @@ fn top_is_one_plain_frame_of_what_one_may_see() {
 
 #[test]
 fn top_follows_the_cluster_and_the_keys_and_gives_the_terminal_back() {
-    let (world, limit) = (World::new(), Duration::from_secs(120));
+    let (world, limit) = (Fixture::new(), Duration::from_secs(120));
     let mut terminal =
         Terminal::start(world.command("top --interval 1"), 30, 100).expect("started");
     terminal.read_until("by cpu", limit).expect("a frame");
@@ -148,7 +148,7 @@ fn top_follows_the_cluster_and_the_keys_and_gives_the_terminal_back() {
 
 #[test]
 fn shells_and_the_manual_know_the_commands() {
-    let world = World::new();
+    let world = Fixture::new();
     for shell in ["zsh", "fish", "bash"] {
         let script = world.run(&format!("completion {shell}")).ok();
         assert!(script.contains("voters") && script.contains("kubeconfig"), "{shell}");
@@ -167,7 +167,7 @@ fn shells_and_the_manual_know_the_commands() {
 
 #[test]
 fn config_validate_reports_problems_and_survives_closed_pipes() {
-    let (world, example) = (World::new(), include_str!("../../../../examples/machine.yaml"));
+    let (world, example) = (Fixture::new(), include_str!("../../../../examples/machine.yaml"));
     let validate = |name, text: &str| format!("config validate {}", world.write(name, text));
     let good = validate("good.yaml", example);
     let bad = validate("bad.yaml", &example.replace("kind: MachineConfig", "kind: Pod"));
@@ -186,7 +186,7 @@ fn config_validate_reports_problems_and_survives_closed_pipes() {
 
 #[test]
 fn version_prints_the_client_and_each_machine() {
-    let (world, client) = (World::new(), format!("Client: {}\n", env!("CARGO_PKG_VERSION")));
+    let (world, client) = (Fixture::new(), format!("Client: {}\n", env!("CARGO_PKG_VERSION")));
     let digest = format!("sha256:{}", "ab".repeat(32));
     let status =
         json!({"version": "0.1.0", "kernel": "6.12", "os": {"running": {"digest": digest}}});
@@ -207,7 +207,7 @@ n2       -        -                    -
 
 #[test]
 fn machines_are_listed_and_rebooted() {
-    let world = World::new();
+    let world = Fixture::new();
     let listed = world.json("machine list");
     assert_eq!([0, 1].map(|it| &listed["machines"][it]["status"]), ["Ready", "NotReady"]);
     let yaml = world.run("machine list -o yaml").ok();
@@ -219,7 +219,7 @@ fn machines_are_listed_and_rebooted() {
 
 #[test]
 fn volumes_lists_every_storage_class() {
-    let world = World::new();
+    let world = Fixture::new();
     assert_eq!(world.run("volumes").ok(), "No persistent volumes found.\n");
     let spec = json!({
         "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany"], "storageClassName": "nfs",

@@ -1,8 +1,8 @@
 //! What a server's config says beside that of a virtual machine, how it may change, and its schema.
 
 use super::{GOOD, problems};
-use crate::config::{MachineConfig, change, decode, document};
-use crate::hardware::{Drive, DriveKind, Port};
+use crate::config::{MachineConfig, decode, diff, document};
+use crate::hardware::{Drive, DriveKind, NetworkPort};
 
 /// The example's cluster, and this behind it.
 pub(super) fn with(rest: &str) -> String {
@@ -22,7 +22,7 @@ fn ports_belong_to_the_first_link_that_means_them() {
     let network = config(links).machine.network;
     let port = |name: &str, mac: &str, driver: &str, pci: &str| {
         let [name, mac, driver, pci] = [name, mac, driver, pci].map(str::to_owned);
-        Port { name, mac, driver, pci, is_bonded: false }
+        NetworkPort { name, mac, driver, pci, is_bonded: false }
     };
     let ports = [
         port("eth0", "52:54:00:bb:00:01", "ixgbe", "0000:03:00.0"),
@@ -30,7 +30,7 @@ fn ports_belong_to_the_first_link_that_means_them() {
         port("eth2", "52:54:00:aa:00:03", "igb", "0000:05:00.0"),
         port("eth3", "52:54:00:cc:00:04", "igb", "0000:06:00.0"),
     ];
-    let names = |ports: Vec<&Port>| ports.iter().map(|it| &*it.name).collect::<String>();
+    let names = |ports: Vec<&NetworkPort>| ports.iter().map(|it| &*it.name).collect::<String>();
     let assigned: Vec<_> = network.assign(&ports).into_iter().map(names).collect();
     assert_eq!(assigned, ["eth1", "eth0eth2", ""]);
     assert_eq!(network.lack(&ports), None);
@@ -113,9 +113,9 @@ fn a_member_stays_the_same_machine_of_the_same_cluster() {
     let old = config("");
     let new = config("machine: {hostname: n1, sysctls: {vm.swappiness: 10}}");
     assert_eq!(new.machine.sysctls["vm/swappiness"], "10");
-    assert_eq!(change::between(&old, &new, "n1"), Ok(vec!["machine.hostname", "machine.sysctls"]));
+    assert_eq!(diff::between(&old, &new, "n1"), Ok(vec!["machine.hostname", "machine.sysctls"]));
     let other = config("  overlay: vxlan\nmachine: {hostname: n2}");
-    let problems = change::between(&old, &other, "n1").expect_err("it would be another");
+    let problems = diff::between(&old, &other, "n1").expect_err("it would be another");
     let fields: Vec<_> = problems.iter().map(|problem| &problem.field).collect();
     assert_eq!(fields, ["cluster.overlay", "machine.hostname"]);
 }

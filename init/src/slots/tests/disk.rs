@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 
+use super::super::fat32::ReadAt;
 use super::super::plan::Step;
-use super::super::volume::ReadAt;
 
 const SECTOR: usize = 512;
 /// So many writes can be lost or not in all ways; of more, those at the beginning or at the end.
@@ -91,8 +91,8 @@ impl Disk {
         }
     }
 
-    fn volume(&self) -> fatfs::FileSystem<Head> {
-        let head = Head { disk: self.clone(), at: 0 };
+    fn volume(&self) -> fatfs::FileSystem<DiskCursor> {
+        let head = DiskCursor { disk: self.clone(), at: 0 };
         fatfs::FileSystem::new(head, fatfs::FsOptions::new()).expect("fatfs reads it")
     }
 
@@ -169,12 +169,12 @@ impl ReadAt for Disk {
 }
 
 /// What `fatfs` reads and writes by. Its writes are its own.
-struct Head {
+struct DiskCursor {
     disk: Disk,
     at: u64,
 }
 
-impl Read for Head {
+impl Read for DiskCursor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.disk.read_at(self.at, buffer)?;
         self.at += buffer.len() as u64;
@@ -182,7 +182,7 @@ impl Read for Head {
     }
 }
 
-impl Write for Head {
+impl Write for DiskCursor {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         for byte in buffer {
             let sector = self.at / SECTOR as u64;
@@ -199,7 +199,7 @@ impl Write for Head {
     }
 }
 
-impl Seek for Head {
+impl Seek for DiskCursor {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.at = match to {
             SeekFrom::Start(at) => at,

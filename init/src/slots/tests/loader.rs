@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::super::directory::{self, END, FREE};
-use super::super::volume::Volume;
+use super::super::fat32::Volume;
 use super::disk::{Disk, Sectors};
 use super::{Manifest, OsImageId, image};
 
@@ -20,7 +20,7 @@ pub(super) struct Boot {
 }
 
 /// An image that the boot manager knows of.
-struct Found {
+struct BootEntry {
     name: String,
     image: OsImageId,
     /// How often it may still be tried, and was.
@@ -34,7 +34,7 @@ pub(super) fn names(disk: &Disk) -> BTreeMap<String, Vec<u8>> {
 
 /// Starts an image: the one that is named, or the newest with tries left. None: there is only the firmware's menu.
 pub(super) fn boot(disk: &Disk, once: Option<&str>) -> Option<Boot> {
-    let mut found: Vec<Found> = names(disk).iter().filter_map(|it| read(it.0, it.1)).collect();
+    let mut found: Vec<BootEntry> = names(disk).iter().filter_map(|it| read(it.0, it.1)).collect();
     found.sort_by_key(|it| {
         let rests = it.tries.is_some_and(|(left, _)| left == 0);
         (rests, Reverse(it.image.version), Reverse(it.name.clone()))
@@ -50,7 +50,7 @@ pub(super) fn boot(disk: &Disk, once: Option<&str>) -> Option<Boot> {
 }
 
 /// What is at an image's end says what it is. One that cannot be read is passed by.
-fn read(name: &str, contents: &[u8]) -> Option<Found> {
+fn read(name: &str, contents: &[u8]) -> Option<BootEntry> {
     let text = String::from_utf8_lossy(contents);
     let (_, version) = text.rsplit_once("IMAGE_VERSION=")?;
     let build = Manifest::read(contents).ok().and_then(|manifest| manifest.build);
@@ -60,7 +60,7 @@ fn read(name: &str, contents: &[u8]) -> Option<Found> {
         let (left, done) = counter.split_once('-').expect("two numbers");
         (left.parse().expect("a number"), done.parse().expect("a number"))
     });
-    Some(Found { name: name.to_owned(), image: id, tries: counter })
+    Some(BootEntry { name: name.to_owned(), image: id, tries: counter })
 }
 
 /// Removes the old name, and puts the new one behind all others.

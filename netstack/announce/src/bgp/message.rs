@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{Path, Peer};
+use super::{PathAttributes, Peer};
 
 const MARKER: [u8; 16] = [0xff; 16];
 const HEADER_BYTES: usize = 19;
@@ -36,7 +36,7 @@ mod attribute {
 
 /// A message of the router.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum PeerMessage {
     Open(Open),
     Keepalive,
     /// Routes, or a wish for them that was not offered to be met.
@@ -59,7 +59,7 @@ pub(super) struct Open {
 pub(super) type Malformed = [u8; 2];
 
 /// The first message and its length; `None` if not all of it is there.
-pub(super) fn read(bytes: &[u8]) -> Result<Option<(Heard, usize)>, Malformed> {
+pub(super) fn read(bytes: &[u8]) -> Result<Option<(PeerMessage, usize)>, Malformed> {
     let Some(&[ref marker @ .., high, low, kind]) = bytes.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
@@ -72,11 +72,11 @@ pub(super) fn read(bytes: &[u8]) -> Result<Option<(Heard, usize)>, Malformed> {
     }
     let Some(body) = bytes.get(HEADER_BYTES..length) else { return Ok(None) };
     let heard = match (kind, body) {
-        (OPEN, [VERSION, rest @ ..]) => Heard::Open(read_open(rest).ok_or([2, 0])?),
+        (OPEN, [VERSION, rest @ ..]) => PeerMessage::Open(read_open(rest).ok_or([2, 0])?),
         (OPEN, [_, ..]) => return Err([2, 1]),
-        (KEEPALIVE, []) => Heard::Keepalive,
-        (NOTIFICATION, &[code, subcode, ..]) => Heard::Notification([code, subcode]),
-        (UPDATE | ROUTE_REFRESH, _) => Heard::Other,
+        (KEEPALIVE, []) => PeerMessage::Keepalive,
+        (NOTIFICATION, &[code, subcode, ..]) => PeerMessage::Notification([code, subcode]),
+        (UPDATE | ROUTE_REFRESH, _) => PeerMessage::Other,
         (OPEN | KEEPALIVE | NOTIFICATION, _) => return Err([1, 2]),
         _ => return Err([1, 3]),
     };
@@ -133,7 +133,12 @@ pub(super) fn notification(why: [u8; 2]) -> Vec<u8> {
 }
 
 /// The address is at `next_hop`, which is of its family.
-pub(super) fn reach(peer: &Peer, next_hop: IpAddr, address: IpAddr, path: &Path) -> Vec<u8> {
+pub(super) fn reach(
+    peer: &Peer,
+    next_hop: IpAddr,
+    address: IpAddr,
+    path: &PathAttributes,
+) -> Vec<u8> {
     let is_internal = peer.asn == peer.local_asn;
     let mut attributes = Vec::new();
     if address.is_ipv6() {

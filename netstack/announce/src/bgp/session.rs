@@ -9,12 +9,12 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use super::message::{self, Heard, Open};
+use super::message::{self, Open, PeerMessage};
 use super::{Peer, Routes};
 
 /// Why a session is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Ending {
+pub enum CloseReason {
     /// By a notification with this code and subcode.
     #[error("the router has ended the session: {} (code {}, subcode {})", meaning(*.0), .0[0], .0[1])]
     Told([u8; 2]),
@@ -39,7 +39,7 @@ enum State {
     Established { told: Routes },
 }
 
-/// See the module. Times are monotonic. After an [`Ending`] only [`Session::take_output`] is left to call.
+/// See the module. Times are monotonic. After an [`CloseReason`] only [`Session::take_output`] is left to call.
 #[derive(Debug)]
 pub struct Session {
     peer: Peer,
@@ -85,12 +85,12 @@ impl Session {
     ///
     /// # Errors
     /// They end the session.
-    pub fn hear(&mut self, bytes: &[u8], now: Duration) -> Result<(), Ending> {
+    pub fn hear(&mut self, bytes: &[u8], now: Duration) -> Result<(), CloseReason> {
         let mut input = std::mem::take(&mut self.input);
         input.extend(bytes);
         let mut rest = input.as_slice();
         while let Some((heard, length)) =
-            message::read(rest).map_err(|why| self.end(Ending::Malformed(why)))?
+            message::read(rest).map_err(|why| self.end(CloseReason::Malformed(why)))?
         {
             rest = &rest[length..];
             self.heard = now;
@@ -104,9 +104,9 @@ impl Session {
     ///
     /// # Errors
     /// The router has been silent for too long.
-    pub fn advance(&mut self, routes: &Routes, now: Duration) -> Result<(), Ending> {
+    pub fn advance(&mut self, routes: &Routes, now: Duration) -> Result<(), CloseReason> {
         if self.hold.is_some_and(|hold| now >= self.heard.saturating_add(hold)) {
-            return Err(self.end(Ending::Silent));
+            return Err(self.end(CloseReason::Silent));
         }
         if self.next_keepalive().is_some_and(|due| now >= due) {
             self.keep_alive(now);
@@ -124,42 +124,44 @@ impl Session {
         Ok(())
     }
 
-    fn take(&mut self, heard: Heard, now: Duration) -> Result<(), Ending> {
+    fn take(&mut self, heard: PeerMessage, now: Duration) -> Result<(), CloseReason> {
         match (&self.state, heard) {
-            (_, Heard::Notification(why)) => return Err(Ending::Told(why)),
-            (State::OpenSent, Heard::Open(open)) => {
+            (_, PeerMessage::Notification(why)) => return Err(CloseReason::Told(why)),
+            (State::OpenSent, PeerMessage::Open(open)) => {
                 self.check(&open)?;
                 let seconds = open.hold_seconds.min(self.peer.hold_seconds);
                 self.hold = (seconds > 0).then(|| Duration::from_secs(seconds.into()));
                 self.state = State::OpenConfirm;
                 self.keep_alive(now);
             }
-            (State::OpenConfirm, Heard::Keepalive) => {
+            (State::OpenConfirm, PeerMessage::Keepalive) => {
                 self.state = State::Established { told: Routes::new() };
             }
-            (State::Established { .. }, Heard::Keepalive | Heard::Other) => {}
+            (State::Established { .. }, PeerMessage::Keepalive | PeerMessage::Other) => {}
             // RFC 6608.
-            (State::OpenSent, _) => return Err(Ending::Malformed([5, 1])),
-            (State::OpenConfirm, _) => return Err(Ending::Malformed([5, 2])),
-            (State::Established { .. }, Heard::Open(_)) => return Err(Ending::Malformed([5, 3])),
+            (State::OpenSent, _) => return Err(CloseReason::Malformed([5, 1])),
+            (State::OpenConfirm, _) => return Err(CloseReason::Malformed([5, 2])),
+            (State::Established { .. }, PeerMessage::Open(_)) => {
+                return Err(CloseReason::Malformed([5, 3]));
+            }
         }
         Ok(())
     }
 
-    fn check(&self, open: &Open) -> Result<(), Ending> {
-        let asn = open.asn.ok_or(Ending::Lacks("ASNs of four bytes"))?;
+    fn check(&self, open: &Open) -> Result<(), CloseReason> {
+        let asn = open.asn.ok_or(CloseReason::Lacks("ASNs of four bytes"))?;
         if asn != self.peer.asn {
-            return Err(Ending::OtherSystem(asn));
+            return Err(CloseReason::OtherSystem(asn));
         }
         if matches!(open.hold_seconds, 1 | 2) {
-            return Err(Ending::Malformed([2, 6]));
+            return Err(CloseReason::Malformed([2, 6]));
         }
         // Who names no family means IPv4.
         let plain = [message::family(Ipv4Addr::UNSPECIFIED.into())];
         let families = if open.families.is_empty() { &plain[..] } else { &open.families };
         match families.contains(&message::family(self.next_hop)) {
             true => Ok(()),
-            false => Err(Ending::Lacks("routes of the family of its address")),
+            false => Err(CloseReason::Lacks("routes of the family of its address")),
         }
     }
 
@@ -175,13 +177,13 @@ impl Session {
     }
 
     /// Tells the router why, unless it has said so itself.
-    fn end(&mut self, ending: Ending) -> Ending {
+    fn end(&mut self, ending: CloseReason) -> CloseReason {
         let why = match ending {
-            Ending::Told(_) => return ending,
-            Ending::Silent => [4, 0],
-            Ending::Malformed(why) => why,
-            Ending::OtherSystem(_) => [2, 2],
-            Ending::Lacks(_) => [2, 7],
+            CloseReason::Told(_) => return ending,
+            CloseReason::Silent => [4, 0],
+            CloseReason::Malformed(why) => why,
+            CloseReason::OtherSystem(_) => [2, 2],
+            CloseReason::Lacks(_) => [2, 7],
         };
         self.output.extend(message::notification(why));
         ending

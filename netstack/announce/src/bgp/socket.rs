@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Ending, Peer, Routes, Session};
+use super::{CloseReason, Peer, Routes, Session};
 
 /// Between two attempts. The protocol suggests two minutes, for routers with a million routes to tell.
 const RETRY: Duration = Duration::from_secs(2);
@@ -21,7 +21,7 @@ enum Failure {
     #[error("the router has closed the connection")]
     Closed,
     #[error(transparent)]
-    Ended(#[from] Ending),
+    Ended(#[from] CloseReason),
 }
 
 /// Tells a router these routes for as long as it is polled; when it is dropped the connection ends, and the router forgets them.
@@ -49,7 +49,7 @@ async fn converse(
 ) -> Result<Infallible, Failure> {
     let patience = Duration::from_secs(peer.hold_seconds.into());
     let connected = timeout(patience, TcpStream::connect(peer.address)).await;
-    let mut stream = connected.map_err(|_| Ending::Silent)??;
+    let mut stream = connected.map_err(|_| CloseReason::Silent)??;
     stream.set_nodelay(true)?;
     let began = Instant::now();
     let mut session = Session::new(peer, stream.local_addr()?.ip(), Duration::ZERO);
@@ -59,7 +59,7 @@ async fn converse(
             heard.and_then(|()| session.advance(&routes.borrow_and_update(), began.elapsed()));
         let sent = timeout(patience, stream.write_all(&session.take_output())).await;
         goes_on?;
-        sent.map_err(|_| Ending::Silent)??;
+        sent.map_err(|_| CloseReason::Silent)??;
         if let Some(established) = established.take_if(|_| session.is_established()) {
             established();
         }

@@ -172,7 +172,7 @@ fn write(
 
 /// A received message's parts.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Received<'a> {
+pub(crate) struct ReceivedMessage<'a> {
     pub(crate) kind: u16,
     pub(crate) sequence: u32,
     /// What follows the nlmsghdr.
@@ -180,12 +180,12 @@ pub(crate) struct Received<'a> {
 }
 
 /// The messages of one datagram; what is malformed ends it.
-pub(crate) fn received(mut bytes: &[u8]) -> impl Iterator<Item = Received<'_>> {
+pub(crate) fn received(mut bytes: &[u8]) -> impl Iterator<Item = ReceivedMessage<'_>> {
     std::iter::from_fn(move || {
         let length = usize::try_from(u32::from_ne_bytes(*bytes.first_chunk()?)).ok()?;
         let message = bytes.get(..length).filter(|message| message.len() >= 16)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(Received {
+        Some(ReceivedMessage {
             kind: u16::from_ne_bytes(message[4..6].try_into().ok()?),
             sequence: u32::from_ne_bytes(message[8..12].try_into().ok()?),
             payload: &message[16..],

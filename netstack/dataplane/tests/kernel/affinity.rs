@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use podium_dataplane::{Family, ServiceAddress, ServiceRow};
 
 use crate::namespace::{LIMIT, Namespace};
-use crate::site::{CLUSTER_IP, FAMILIES, NODE, Site, pod, row, tcp};
+use crate::topology::{CLUSTER_IP, FAMILIES, NODE, Topology, pod, row, tcp};
 
 const HOUR: Option<Duration> = Some(Duration::from_secs(3600));
 
@@ -28,8 +28,8 @@ fn the_one(client: &Namespace, to: ServiceAddress) -> u8 {
     all.first().copied().expect("one")
 }
 
-fn stays_until_it_is_switched_off(address: [u8; 4], client: fn(&Site) -> &Namespace) {
-    let mut site = Site::new(4);
+fn stays_until_it_is_switched_off(address: [u8; 4], client: fn(&Topology) -> &Namespace) {
+    let mut site = Topology::new(4);
     for family in FAMILIES {
         let service = tcp(family, address, 30_080);
         for _ in 0..2 {
@@ -53,7 +53,7 @@ fn affinity_of_a_node_port_works_and_can_be_switched() {
 
 #[test]
 fn a_client_stays_while_other_endpoints_come_and_go_and_finds_another_when_its_own_goes() {
-    let mut site = Site::new(6);
+    let mut site = Topology::new(6);
     for family in FAMILIES {
         let service = tcp(family, CLUSTER_IP, 80);
         site.serve(service, staying(family, &[3, 4, 5], HOUR));
@@ -68,7 +68,7 @@ fn a_client_stays_while_other_endpoints_come_and_go_and_finds_another_when_its_o
 
 #[test]
 fn a_client_that_stays_away_for_long_enough_is_forgotten() {
-    let (mut site, family) = (Site::new(4), Family::V4);
+    let (mut site, family) = (Topology::new(4), Family::V4);
     let (service, time) = (tcp(family, CLUSTER_IP, 80), Duration::from_secs(1));
     site.serve(service, staying(family, &[1], Some(time)));
     assert_eq!(the_one(&site.pods[0], service), 1);

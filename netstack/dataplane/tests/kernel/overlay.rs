@@ -9,8 +9,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use podium_dataplane::overlay::{
-    Applied, Overlay, OverlayConfig, OverlayMode, OverlayPeer, PrivateKey, VXLAN_LINK, VXLAN_PORT,
-    WIREGUARD_PORT,
+    ApplyResult, Overlay, OverlayConfig, OverlayMode, OverlayPeer, PrivateKey, VXLAN_LINK,
+    VXLAN_PORT, WIREGUARD_PORT,
 };
 use podium_dataplane::{
     Dataplane, DataplaneConfig, Endpoint, FamilyConfig, NODE_LINK, PodLink, Protocol,
@@ -68,9 +68,9 @@ pub(crate) fn modes() -> Vec<Mode> {
 }
 
 /// A wire with machines on it.
-struct Wire(Namespace);
+struct Lan(Namespace);
 
-impl Wire {
+impl Lan {
     fn new() -> Self {
         let wire = Namespace::new();
         wire.run(|| {
@@ -130,7 +130,7 @@ struct Node {
 }
 
 impl Node {
-    fn new(wire: &Wire, number: u8, mode: Mode) -> Self {
+    fn new(wire: &Lan, number: u8, mode: Mode) -> Self {
         let (namespace, pod) = (Namespace::new(), Namespace::new());
         wire.plug(&namespace, number);
         let mut dataplane = namespace.run(|| {
@@ -156,7 +156,7 @@ impl Node {
         (self.dataplane, self.overlay) = opened;
     }
 
-    fn apply(&mut self, numbers: &[u8]) -> Applied {
+    fn apply(&mut self, numbers: &[u8]) -> ApplyResult {
         let all: BTreeMap<String, OverlayPeer> = numbers
             .iter()
             .filter(|number| **number != self.number)
@@ -213,7 +213,7 @@ fn endpoint(mode: Mode, last: u8) -> SocketAddr {
 }
 
 /// Nodes 1 to `count`, each with the others as peers.
-fn cluster(wire: &Wire, count: u8, mode: Mode) -> Vec<Node> {
+fn cluster(wire: &Lan, count: u8, mode: Mode) -> Vec<Node> {
     let mut nodes: Vec<Node> = (1..=count).map(|number| Node::new(wire, number, mode)).collect();
     let numbers: Vec<u8> = (1..=count).collect();
     for node in &mut nodes {
@@ -257,7 +257,7 @@ fn comes_back(socket: &UdpSocket, packet_bytes: usize) -> std::io::Result<bool> 
 #[test]
 fn pods_and_nodes_reach_those_of_other_nodes_with_their_own_addresses() {
     for mode in modes() {
-        let wire = Wire::new();
+        let wire = Lan::new();
         let nodes = cluster(&wire, 3, mode);
         nodes[1].pod.serve(8080, "pod");
         nodes[1].namespace.serve(9090, "node");
@@ -278,7 +278,7 @@ fn pods_and_nodes_reach_those_of_other_nodes_with_their_own_addresses() {
 
 #[test]
 fn who_is_no_node_sees_the_nodes_address() {
-    let wire = Wire::new();
+    let wire = Lan::new();
     let nodes = cluster(&wire, 1, Mode::Vxlan);
     let outside = Namespace::new();
     wire.plug(&outside, 99);
@@ -290,7 +290,7 @@ fn who_is_no_node_sees_the_nodes_address() {
 #[test]
 fn a_service_reaches_an_endpoint_on_another_node() {
     for mode in modes() {
-        let wire = Wire::new();
+        let wire = Lan::new();
         let mut nodes = cluster(&wire, 2, mode);
         nodes[1].pod.serve(8080, "remote");
         let service = ServiceAddress { address: SERVICE.into(), protocol: Protocol::Tcp, port: 80 };
@@ -309,7 +309,7 @@ fn a_service_reaches_an_endpoint_on_another_node() {
 fn a_port_of_a_node_leads_to_any_pod_and_back_from_wherever_it_is_asked() {
     const PORT: u16 = 30_080;
     for mode in modes() {
-        let wire = Wire::new();
+        let wire = Lan::new();
         let mut nodes = cluster(&wire, 3, mode);
         let outside = Namespace::new();
         wire.plug(&outside, 99);
@@ -342,7 +342,7 @@ fn a_port_of_a_node_leads_to_any_pod_and_back_from_wherever_it_is_asked() {
 #[test]
 fn a_packet_of_the_largest_size_passes_whole_and_a_larger_one_is_refused() {
     for mode in modes() {
-        let wire = Wire::new();
+        let wire = Lan::new();
         let nodes = cluster(&wire, 2, mode);
         echo(&nodes[1].pod);
         let mtu = UPLINK_MTU - mode.overhead_bytes();
@@ -371,7 +371,7 @@ fn pieces(namespace: &Namespace) -> u64 {
 #[test]
 fn the_largest_packet_follows_the_uplink() {
     for mode in modes() {
-        let wire = Wire::new();
+        let wire = Lan::new();
         let mut nodes = cluster(&wire, 2, mode);
         echo(&nodes[1].pod);
         let overhead = mode.overhead_bytes();
@@ -395,7 +395,7 @@ fn the_largest_packet_follows_the_uplink() {
 #[test]
 fn restarts_lose_no_packet_and_change_nothing() {
     for mode in modes() {
-        let wire = Wire::new();
+        let wire = Lan::new();
         let mut nodes = cluster(&wire, 2, mode);
         echo(&nodes[1].pod);
         let socket = uncut(&nodes[0].pod, pod_address(2));
@@ -430,7 +430,7 @@ fn restarts_lose_no_packet_and_change_nothing() {
 #[test]
 fn peers_come_go_and_move_and_the_rest_stays() {
     for mode in modes() {
-        let wire = Wire::new();
+        let wire = Lan::new();
         let mut nodes = cluster(&wire, 2, mode);
         nodes[1].pod.serve(8080, "pod");
         let foreign = Route {
@@ -483,7 +483,7 @@ fn peers_come_go_and_move_and_the_rest_stays() {
 
 #[test]
 fn another_mode_takes_the_place_of_the_first() {
-    let wire = Wire::new();
+    let wire = Lan::new();
     let mut nodes = cluster(&wire, 2, Mode::Vxlan);
     nodes[1].pod.serve(8080, "pod");
     for mode in [Mode::Routes, Mode::Vxlan] {
@@ -501,7 +501,7 @@ fn another_mode_takes_the_place_of_the_first() {
 
 #[test]
 fn an_address_that_no_link_has_is_named() {
-    let wire = Wire::new();
+    let wire = Lan::new();
     let mut node = Node::new(&wire, 1, Mode::Vxlan);
     let (own, peers) = (IpAddr::V4(underlay(99)), BTreeMap::new());
     let overlay = &mut node.overlay;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use podium_dataplane::{Endpoint, Family, ServiceAddress, ServiceRow, ServiceTable};
 
 use crate::namespace::{LIMIT, Namespace};
-use crate::site::{CLUSTER_IP, PORT, Site, at, pod, row, tcp};
+use crate::topology::{CLUSTER_IP, PORT, Topology, at, pod, row, tcp};
 
 /// Fewer than a listener lets wait.
 const AT_ONCE: usize = 100;
@@ -48,7 +48,7 @@ fn shares(
 #[test]
 fn ten_endpoints_get_a_tenth_each_and_one_that_is_taken_out_gets_none() {
     const COUNTED: u16 = 9090;
-    let mut site = Site::new(11);
+    let mut site = Topology::new(11);
     let listen = |pod: &Namespace| {
         let listener =
             pod.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, COUNTED))).expect("listen");
@@ -78,7 +78,7 @@ fn ten_endpoints_get_a_tenth_each_and_one_that_is_taken_out_gets_none() {
 
 #[test]
 fn one_change_costs_no_more_among_ten_thousand_services_than_among_ten() {
-    let (mut site, family) = (Site::new(2), Family::V4);
+    let (mut site, family) = (Topology::new(2), Family::V4);
     let service =
         |index: u16| tcp(family, [10, 96, index.to_be_bytes()[0], index.to_be_bytes()[1]], 80);
     let [few, many] = [10, 10_000].map(|count| {
@@ -99,7 +99,7 @@ fn one_change_costs_no_more_among_ten_thousand_services_than_among_ten() {
 
 #[test]
 fn a_service_may_have_more_endpoints_than_a_message_holds() {
-    let (mut site, family) = (Site::new(2), Family::V6);
+    let (mut site, family) = (Topology::new(2), Family::V6);
     let service = tcp(family, CLUSTER_IP, 80);
     let many: ServiceRow = (1..=5000)
         .map(|port| Endpoint { address: at(family, pod(1)), port: PORT + port })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use podium_dataplane::overlay::{Applied, Overlay, OverlayConfig, OverlayPeer, Underlay};
+use podium_dataplane::overlay::{ApplyResult, Overlay, OverlayConfig, OverlayPeer, Underlay};
 use podium_link::Cidr;
 use podium_link::netlink::Netlink;
 
@@ -71,7 +71,7 @@ impl Node {
         }
     }
 
-    fn apply_to(&mut self, peer: OverlayPeer) -> Applied {
+    fn apply_to(&mut self, peer: OverlayPeer) -> ApplyResult {
         let (own, peers) = (self.cable[0](self.number), BTreeMap::from([("other".into(), peer)]));
         let overlay = &mut self.overlay;
         let applied = self.namespace.run(|| overlay.apply(own.address, &peers)).expect("apply");
@@ -79,7 +79,7 @@ impl Node {
         applied
     }
 
-    fn apply(&mut self) -> Applied {
+    fn apply(&mut self) -> ApplyResult {
         self.apply_to(self.peer())
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use hickory_resolver::proto::op::{Message, ResponseCode};
 use hickory_resolver::proto::rr::RData;
 
-use super::Key;
+use super::CacheKey;
 use crate::wire::Reply;
 
 /// Of each generation: some 1,300 usual answers.
@@ -26,19 +26,19 @@ const FAILURE_SECONDS: u32 = 1;
 
 /// An upstream's message; by default, that there was none.
 #[derive(Clone, Debug)]
-pub(crate) struct Said {
+pub(crate) struct CachedResponse {
     message: Option<Arc<[u8]>>,
     code: ResponseCode,
     life_seconds: u32,
 }
 
-impl Default for Said {
+impl Default for CachedResponse {
     fn default() -> Self {
         Self { message: None, code: ResponseCode::ServFail, life_seconds: FAILURE_SECONDS }
     }
 }
 
-impl Said {
+impl CachedResponse {
     /// `message` is what `bytes` say.
     pub(super) fn new(bytes: &[u8], message: &Message) -> Self {
         let code = match message.metadata.response_code {
@@ -85,14 +85,18 @@ impl Said {
 /// See the module.
 #[derive(Default)]
 pub(super) struct Cache {
-    young: HashMap<Key, (Said, Instant)>,
+    young: HashMap<CacheKey, (CachedResponse, Instant)>,
     young_bytes: usize,
-    old: HashMap<Key, (Said, Instant)>,
+    old: HashMap<CacheKey, (CachedResponse, Instant)>,
 }
 
 impl Cache {
     /// What was said, and how long ago.
-    pub(super) fn get(&mut self, key: &Key, now: Instant) -> Option<(Said, Duration)> {
+    pub(super) fn get(
+        &mut self,
+        key: &CacheKey,
+        now: Instant,
+    ) -> Option<(CachedResponse, Duration)> {
         if let Some((key, (said, came))) = self.old.remove_entry(key) {
             self.put(key, said, came);
         }
@@ -101,12 +105,12 @@ impl Cache {
         (age.as_secs() < u64::from(said.life_seconds)).then(|| (said.clone(), age))
     }
 
-    pub(super) fn put(&mut self, key: Key, said: Said, came: Instant) {
+    pub(super) fn put(&mut self, key: CacheKey, said: CachedResponse, came: Instant) {
         if said.life_seconds == 0 || said.bytes() > ANSWER_BYTES_MAX {
             return;
         }
         let name_bytes = key.name.len();
-        let weight = |said: &Said| ENTRY_BYTES + name_bytes + said.bytes();
+        let weight = |said: &CachedResponse| ENTRY_BYTES + name_bytes + said.bytes();
         self.old.remove(&key);
         self.young_bytes -= self.young.remove(&key).map_or(0, |(before, _)| weight(&before));
         if self.young_bytes + weight(&said) > GENERATION_BYTES {
@@ -127,18 +131,18 @@ mod tests {
     use super::*;
     use crate::wire;
 
-    fn key(number: usize) -> Key {
+    fn key(number: usize) -> CacheKey {
         let name = wire::name(&format!("n{number}.example.org")).expect("a name");
-        Key { name, kind: RecordType::A, signatures: (false, false) }
+        CacheKey { name, kind: RecordType::A, signatures: (false, false) }
     }
 
-    fn said(code: ResponseCode, address_ttl: Option<u32>, absence: Option<u32>) -> Said {
+    fn said(code: ResponseCode, address_ttl: Option<u32>, absence: Option<u32>) -> CachedResponse {
         let mut message = Message::error_msg(1, OpCode::Query, code);
         let record = |ttl, data| Record::from_rdata(Name::root(), ttl, data);
         let authority = |least| RData::SOA(SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, least));
         message.answers.extend(address_ttl.map(|ttl| record(ttl, RData::A(A::new(192, 0, 2, 1)))));
         message.authorities.extend(absence.map(|least| record(3600, authority(least))));
-        Said::new(&message.to_vec().expect("a message"), &message)
+        CachedResponse::new(&message.to_vec().expect("a message"), &message)
     }
 
     #[test]

@@ -12,8 +12,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 
-use super::Key;
-use super::cache::Said;
+use super::CacheKey;
+use super::cache::CachedResponse;
 use crate::wire;
 
 /// Some servers send more than they were told to.
@@ -22,7 +22,11 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 static STREAMS: Semaphore = Semaphore::const_new(16);
 
 /// `recursive`: whether the server is to ask others.
-pub(super) async fn ask(server: SocketAddr, key: &Key, recursive: bool) -> io::Result<Said> {
+pub(super) async fn ask(
+    server: SocketAddr,
+    key: &CacheKey,
+    recursive: bool,
+) -> io::Result<CachedResponse> {
     let mut question = Message::query();
     question.queries.push(Query::query(key.name.clone(), key.kind));
     question.metadata.recursion_desired = recursive;
@@ -39,7 +43,7 @@ pub(super) async fn ask(server: SocketAddr, key: &Key, recursive: bool) -> io::R
         // One that refuses the connection has answered all the same.
         answer = by_stream(server, &question).await.unwrap_or_default();
     }
-    Ok(Message::from_vec(&answer).map(|it| Said::new(&answer, &it)).unwrap_or_default())
+    Ok(Message::from_vec(&answer).map(|it| CachedResponse::new(&answer, &it)).unwrap_or_default())
 }
 
 async fn by_datagram(server: SocketAddr, question: &Message) -> io::Result<(Header, Vec<u8>)> {

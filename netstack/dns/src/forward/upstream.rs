@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::rr::RecordType;
 
-use super::cache::Said;
-use super::{Key, exchange, lock};
-use crate::observed::Upstream;
+use super::cache::CachedResponse;
+use super::{CacheKey, exchange, lock};
+use crate::stats::Upstream;
 use crate::wire;
 
 /// A server answers the first probe of a round from its memory.
@@ -30,7 +30,7 @@ const ROUNDS_TO_SILENCE: u32 = 2;
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Remote {
+pub(crate) struct UpstreamServer {
     pub(crate) address: SocketAddr,
     /// Empty for all names.
     domain: String,
@@ -54,13 +54,13 @@ struct State {
     /// Whether the marker has come back in this round.
     came_back: bool,
     /// What a pod would have asked it. Some servers answer nothing but the names that they are there for.
-    wanted: Option<Key>,
+    wanted: Option<CacheKey>,
 }
 
 /// Counts a question as open for as long as somebody waits for it.
-struct Open<'a>(&'a Remote);
+struct InFlightGuard<'a>(&'a UpstreamServer);
 
-impl Drop for Open<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.open = state.open.saturating_sub(1);
@@ -68,7 +68,10 @@ impl Drop for Open<'_> {
 }
 
 /// Whom to ask for this, the first one first.
-pub(super) fn in_order(remotes: &[Arc<Remote>], key: &Key) -> Vec<Arc<Remote>> {
+pub(super) fn in_order(
+    remotes: &[Arc<UpstreamServer>],
+    key: &CacheKey,
+) -> Vec<Arc<UpstreamServer>> {
     let mut ranked = Vec::new();
     for remote in remotes {
         let mut state = lock(&remote.state);
@@ -84,7 +87,7 @@ pub(super) fn in_order(remotes: &[Arc<Remote>], key: &Key) -> Vec<Arc<Remote>> {
     ranked.into_iter().map(|(_, remote)| remote).collect()
 }
 
-impl Remote {
+impl UpstreamServer {
     pub(super) fn new(address: SocketAddr, domain: &str) -> Arc<Self> {
         let marker = format!("loop-{:016x}.{domain}", RandomState::new().hash_one(address));
         let marker = marker.trim_end_matches('.').to_owned();
@@ -105,12 +108,17 @@ impl Remote {
     }
 
     /// `None`: it has said nothing in time.
-    pub(super) async fn ask(&self, key: &Key, recursive: bool, limit: Duration) -> Option<Said> {
+    pub(super) async fn ask(
+        &self,
+        key: &CacheKey,
+        recursive: bool,
+        limit: Duration,
+    ) -> Option<CachedResponse> {
         let open = {
             let mut state = lock(&self.state);
             state.asked = state.asked.saturating_add(1);
             state.open = state.open.saturating_add(1);
-            Open(self)
+            InFlightGuard(self)
         };
         let asked = tokio::time::timeout(limit, exchange::ask(self.address, key, recursive));
         let said = asked.await.ok()?.ok()?;
@@ -160,9 +168,9 @@ impl Remote {
             state.wanted.take()
         };
         let key = |name: &str, kind| {
-            wire::name(name).map(|name| Key { name, kind, signatures: (false, false) })
+            wire::name(name).map(|name| CacheKey { name, kind, signatures: (false, false) })
         };
-        let ask = async |key: Option<Key>, recursive| {
+        let ask = async |key: Option<CacheKey>, recursive| {
             if let Some(key) = key {
                 self.ask(&key, recursive, PROBE_LIMIT).await;
             }
@@ -182,7 +190,7 @@ impl Remote {
 }
 
 /// Probes until the server is well, or nobody's upstream any more.
-async fn watch(remote: Weak<Remote>) {
+async fn watch(remote: Weak<UpstreamServer>) {
     while let Some(remote) = remote.upgrade() {
         remote.probe().await;
         tokio::time::sleep(PAUSE).await;

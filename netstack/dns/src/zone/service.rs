@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{Answer, Data, Kind, addresses, owned, plain, sorted};
+use super::{Answer, QueryType, RecordData, addresses, owned, plain, sorted};
 
 /// A service, as far as names are concerned. All its names are lower case, as the API has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,11 +109,11 @@ impl Entry {
     }
 
     /// Answers for the name `before.base`; `base` is the service's whole name.
-    pub(super) fn lookup(&self, before: &str, base: &str, kind: Kind) -> Answer<'_> {
+    pub(super) fn lookup(&self, before: &str, base: &str, kind: QueryType) -> Answer<'_> {
         match self {
             Self::Alias(_) if !before.is_empty() => Answer::NoSuchName,
-            Self::Alias(target) if kind == Kind::Alias => {
-                Answer::Records(vec![Data::Alias(target.clone())])
+            Self::Alias(target) if kind == QueryType::Alias => {
+                Answer::Records(vec![RecordData::Alias(target.clone())])
             }
             Self::Alias(target) => Answer::Alias(target),
             Self::Hosts(hosts) => hosts.lookup(before, base, kind),
@@ -122,11 +122,11 @@ impl Entry {
 }
 
 impl Hosts {
-    fn lookup(&self, before: &str, base: &str, kind: Kind) -> Answer<'_> {
+    fn lookup(&self, before: &str, base: &str, kind: QueryType) -> Answer<'_> {
         if before.is_empty() {
             return match kind {
                 // Not of the specification; but clients that look for their peers ask so.
-                Kind::Servers(most) => self.servers(|_| true, base, most),
+                QueryType::Servers(most) => self.servers(|_| true, base, most),
                 _ => addresses(&self.addresses, kind),
             };
         }
@@ -144,7 +144,7 @@ impl Hosts {
             |port: &Port| port.protocol == protocol && name.is_none_or(|name| name == port.name);
         match kind {
             _ if !self.ports.iter().any(is_meant) => Answer::NoSuchName,
-            Kind::Servers(most) if name.is_some() => self.servers(is_meant, base, most),
+            QueryType::Servers(most) if name.is_some() => self.servers(is_meant, base, most),
             _ => Answer::NoData,
         }
     }
@@ -212,13 +212,16 @@ fn servers<'a>(
     target: &str,
     addresses: &[IpAddr],
     most: usize,
-) -> Vec<Data> {
+) -> Vec<RecordData> {
     let mut numbers: Vec<u16> = ports.map(|it| it.port).collect();
     numbers.sort_unstable();
     numbers.dedup();
     let addresses: Arc<[IpAddr]> = addresses.into();
-    let server =
-        |port| Data::Server { port, target: target.into(), addresses: Arc::clone(&addresses) };
+    let server = |port| RecordData::Server {
+        port,
+        target: target.into(),
+        addresses: Arc::clone(&addresses),
+    };
     numbers.into_iter().take(most).map(server).collect()
 }
 
@@ -261,8 +264,10 @@ mod tests {
     #[test]
     fn no_more_servers_are_made_than_fit_and_they_share_their_addresses() {
         let records = servers(ports(100).iter(), "db", &[IpAddr::from([10, 0, 0, 1])], 2);
-        let [Data::Server { addresses: one, .. }, Data::Server { addresses: other, .. }] =
-            records.as_slice()
+        let [
+            RecordData::Server { addresses: one, .. },
+            RecordData::Server { addresses: other, .. },
+        ] = records.as_slice()
         else {
             panic!("not two servers: {records:?}");
         };

@@ -6,7 +6,7 @@ use super::*;
 
 const REDIS: &str = "redis.default.svc.cluster.local";
 const DB: &str = "db.default.svc.cluster.local";
-const SRV: Kind = Kind::Servers(100);
+const SRV: QueryType = QueryType::Servers(100);
 
 fn v4(last: u8) -> IpAddr {
     IpAddr::from([10, 96, 0, last])
@@ -50,22 +50,22 @@ fn found(addresses: &[IpAddr]) -> Answer<'static> {
 }
 
 fn called(name: &str) -> Answer<'static> {
-    Answer::Records(vec![Data::Pointer(name.to_owned())])
+    Answer::Records(vec![RecordData::Pointer(name.to_owned())])
 }
 
-fn server(port: u16, target: &str, addresses: &[IpAddr]) -> Data {
-    Data::Server { port, target: target.to_owned(), addresses: addresses.into() }
+fn server(port: u16, target: &str, addresses: &[IpAddr]) -> RecordData {
+    RecordData::Server { port, target: target.to_owned(), addresses: addresses.into() }
 }
 
 #[test]
 fn a_service_has_its_address_port_and_way_back() {
     let zone = zone(&[redis()]);
-    assert_eq!(zone.lookup(REDIS, Kind::V4), found(&[v4(7)]));
-    assert_eq!(zone.lookup(REDIS, Kind::V6), Answer::NoData);
+    assert_eq!(zone.lookup(REDIS, QueryType::V4), found(&[v4(7)]));
+    assert_eq!(zone.lookup(REDIS, QueryType::V6), Answer::NoData);
     let servers = Answer::Records(vec![server(6379, REDIS, &[v4(7)])]);
     assert_eq!(zone.lookup(&format!("_redis._tcp.{REDIS}"), SRV), servers);
     assert_eq!(zone.lookup(REDIS, SRV), servers);
-    assert_eq!(zone.lookup("7.0.96.10.in-addr.arpa", Kind::Pointer), called(REDIS));
+    assert_eq!(zone.lookup("7.0.96.10.in-addr.arpa", QueryType::Pointer), called(REDIS));
 }
 
 #[test]
@@ -73,12 +73,12 @@ fn addresses_of_both_families_have_their_records() {
     let both = Service { kind: ServiceKind::Cluster(vec![v6(0x1a), v4(7)]), ..redis() };
     let pods = vec![backend(v6(0), None), backend(v6(1), Some("a")), backend(v4(1), Some("a"))];
     let zone = zone(&[both, headless(pods)]);
-    assert_eq!(zone.lookup(REDIS, Kind::V4), found(&[v4(7)]));
-    assert_eq!(zone.lookup(REDIS, Kind::V6), found(&[v6(0x1a)]));
+    assert_eq!(zone.lookup(REDIS, QueryType::V4), found(&[v4(7)]));
+    assert_eq!(zone.lookup(REDIS, QueryType::V6), found(&[v6(0x1a)]));
     let back = format!("a.1.{}0.0.d.f.ip6.arpa", "0.".repeat(26));
-    assert_eq!(zone.lookup(&back, Kind::Pointer), called(REDIS));
-    assert_eq!(zone.lookup(&format!("fd00--0.{DB}"), Kind::V6), found(&[v6(0)]));
-    assert_eq!(zone.lookup("fd00--9.a.pod.cluster.local", Kind::V6), found(&[v6(9)]));
+    assert_eq!(zone.lookup(&back, QueryType::Pointer), called(REDIS));
+    assert_eq!(zone.lookup(&format!("fd00--0.{DB}"), QueryType::V6), found(&[v6(0)]));
+    assert_eq!(zone.lookup("fd00--9.a.pod.cluster.local", QueryType::V6), found(&[v6(9)]));
     let servers = vec![
         server(7000, &format!("fd00--0.{DB}"), &[v6(0)]),
         server(7000, &format!("a.{DB}"), &[v4(1), v6(1)]),
@@ -89,7 +89,7 @@ fn addresses_of_both_families_have_their_records() {
 #[test]
 fn names_that_are_not_there_differ_from_names_without_records_and_from_other_domains() {
     let zone = zone(&[redis(), headless(Vec::new())]);
-    let ask = |name: &str| zone.lookup(&format!("{name}cluster.local"), Kind::V4);
+    let ask = |name: &str| zone.lookup(&format!("{name}cluster.local"), QueryType::V4);
     for absent in [
         "nobody.default.svc.",
         "db.default.svc.",
@@ -119,7 +119,7 @@ fn names_that_are_not_there_differ_from_names_without_records_and_from_other_dom
         assert_eq!(ask(inner), Answer::NoData, "{inner}");
     }
     for other in ["example.org", "notcluster.local", "1.0.0.127.in-addr.arpa", ""] {
-        assert_eq!(zone.lookup(other, Kind::V4), Answer::Elsewhere, "{other}");
+        assert_eq!(zone.lookup(other, QueryType::V4), Answer::Elsewhere, "{other}");
     }
 }
 
@@ -127,30 +127,30 @@ fn names_that_are_not_there_differ_from_names_without_records_and_from_other_dom
 fn a_headless_service_is_its_pods() {
     let zone = zone(&[headless(vec![backend(v4(1), Some("db-0")), backend(v4(2), None)])]);
     let (named, unnamed) = (format!("db-0.{DB}"), format!("10-96-0-2.{DB}"));
-    assert_eq!(zone.lookup(DB, Kind::V4), found(&[v4(1), v4(2)]));
-    assert_eq!(zone.lookup(&named, Kind::V4), found(&[v4(1)]));
-    assert_eq!(zone.lookup(&unnamed, Kind::V4), found(&[v4(2)]));
-    assert_eq!(zone.lookup(&format!("10-96-0-3.{DB}"), Kind::V4), Answer::NoSuchName);
-    assert_eq!(zone.lookup("1.0.96.10.in-addr.arpa", Kind::Pointer), called(&named));
-    assert_eq!(zone.lookup("2.0.96.10.in-addr.arpa", Kind::Pointer), called(&unnamed));
+    assert_eq!(zone.lookup(DB, QueryType::V4), found(&[v4(1), v4(2)]));
+    assert_eq!(zone.lookup(&named, QueryType::V4), found(&[v4(1)]));
+    assert_eq!(zone.lookup(&unnamed, QueryType::V4), found(&[v4(2)]));
+    assert_eq!(zone.lookup(&format!("10-96-0-3.{DB}"), QueryType::V4), Answer::NoSuchName);
+    assert_eq!(zone.lookup("1.0.96.10.in-addr.arpa", QueryType::Pointer), called(&named));
+    assert_eq!(zone.lookup("2.0.96.10.in-addr.arpa", QueryType::Pointer), called(&unnamed));
     let servers = vec![server(7000, &unnamed, &[v4(2)]), server(7000, &named, &[v4(1)])];
     let name = format!("_redis._tcp.{DB}");
-    assert_eq!(zone.lookup(&name, Kind::Servers(1)), Answer::Records(servers[..1].to_vec()));
+    assert_eq!(zone.lookup(&name, QueryType::Servers(1)), Answer::Records(servers[..1].to_vec()));
     assert_eq!(zone.lookup(&name, SRV), Answer::Records(servers));
 }
 
 #[test]
 fn pods_have_names_under_a_service_with_an_address_too() {
     let zone = zone(&[Service { backends: vec![backend(v4(1), Some("r-0"))], ..redis() }]);
-    assert_eq!(zone.lookup(REDIS, Kind::V4), found(&[v4(7)]));
-    assert_eq!(zone.lookup(&format!("r-0.{REDIS}"), Kind::V4), found(&[v4(1)]));
+    assert_eq!(zone.lookup(REDIS, QueryType::V4), found(&[v4(7)]));
+    assert_eq!(zone.lookup(&format!("r-0.{REDIS}"), QueryType::V4), found(&[v4(1)]));
 }
 
 #[test]
 fn an_external_service_is_an_alias_whatever_is_asked() {
     let zone =
         zone(&[Service { kind: ServiceKind::External("Example.org.".to_owned()), ..redis() }]);
-    for kind in [Kind::V4, Kind::V6, SRV] {
+    for kind in [QueryType::V4, QueryType::V6, SRV] {
         assert_eq!(zone.lookup(REDIS, kind), Answer::Alias("example.org"));
     }
 }
@@ -158,10 +158,10 @@ fn an_external_service_is_an_alias_whatever_is_asked() {
 #[test]
 fn pods_have_names_made_of_their_addresses() {
     let zone = zone(&[]);
-    assert_eq!(zone.lookup("10-96-0-9.default.pod.cluster.local", Kind::V4), found(&[v4(9)]));
+    assert_eq!(zone.lookup("10-96-0-9.default.pod.cluster.local", QueryType::V4), found(&[v4(9)]));
     for wrong in ["x.default", "10-96-0.default", "10-96-0-9.a.default"] {
         let name = format!("{wrong}.pod.cluster.local");
-        assert_eq!(zone.lookup(&name, Kind::V4), Answer::NoSuchName, "{wrong}");
+        assert_eq!(zone.lookup(&name, QueryType::V4), Answer::NoSuchName, "{wrong}");
     }
 }
 
@@ -169,26 +169,26 @@ fn pods_have_names_made_of_their_addresses() {
 fn nobody_else_is_asked_what_an_address_of_the_cluster_is_called() {
     let mut zone = zone(&[]);
     zone.set_ranges(vec![(v4(0), 24)]);
-    assert_eq!(zone.lookup("255.0.96.10.in-addr.arpa", Kind::Pointer), Answer::NoSuchName);
-    assert_eq!(zone.lookup("0.1.96.10.in-addr.arpa", Kind::Pointer), Answer::Elsewhere);
+    assert_eq!(zone.lookup("255.0.96.10.in-addr.arpa", QueryType::Pointer), Answer::NoSuchName);
+    assert_eq!(zone.lookup("0.1.96.10.in-addr.arpa", QueryType::Pointer), Answer::Elsewhere);
 }
 
 #[test]
 fn the_zone_says_which_schema_it_follows_and_who_serves_it() {
     let zone = zone(&[]);
-    let version = Answer::Records(vec![Data::Text("1.1.0")]);
-    assert_eq!(zone.lookup("dns-version.cluster.local", Kind::Text), version);
-    let server = Answer::Records(vec![Data::NameServer("ns.dns.cluster.local".to_owned())]);
-    assert_eq!(zone.lookup("cluster.local", Kind::NameServer), server);
-    assert_eq!(zone.lookup("ns.dns.cluster.local", Kind::V4), found(&[v4(10)]));
+    let version = Answer::Records(vec![RecordData::Text("1.1.0")]);
+    assert_eq!(zone.lookup("dns-version.cluster.local", QueryType::Text), version);
+    let server = Answer::Records(vec![RecordData::NameServer("ns.dns.cluster.local".to_owned())]);
+    assert_eq!(zone.lookup("cluster.local", QueryType::NameServer), server);
+    assert_eq!(zone.lookup("ns.dns.cluster.local", QueryType::V4), found(&[v4(10)]));
 }
 
 #[test]
 fn a_zone_that_has_not_heard_everything_denies_nothing() {
     let mut zone = Zone::new("cluster.local", &[]);
     zone.replace(redis());
-    assert_eq!(zone.lookup(REDIS, Kind::V4), found(&[v4(7)]));
-    assert_eq!(zone.lookup(DB, Kind::V4), Answer::NotKnownYet);
+    assert_eq!(zone.lookup(REDIS, QueryType::V4), found(&[v4(7)]));
+    assert_eq!(zone.lookup(DB, QueryType::V4), Answer::NotKnownYet);
 }
 
 fn services() -> impl Strategy<Value = Service> {
@@ -227,8 +227,8 @@ proptest! {
     ) {
         let zone = zone(&all);
         let above = name.split_once('.').map_or("", |(_, above)| above);
-        if zone.lookup(above, Kind::V4) == Answer::NoSuchName {
-            prop_assert_eq!(zone.lookup(&name, Kind::V4), Answer::NoSuchName);
+        if zone.lookup(above, QueryType::V4) == Answer::NoSuchName {
+            prop_assert_eq!(zone.lookup(&name, QueryType::V4), Answer::NoSuchName);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use hickory_resolver::proto::op::{Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-use podium_dns::{Backend, Names, Observed, Service, ServiceKind, Source, Upstreams, Zone};
+use podium_dns::{Backend, DnsResolver, DnsStats, Service, ServiceKind, Source, Upstreams, Zone};
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
@@ -17,13 +17,13 @@ use super::{addresses, cluster, resolver, start, zone};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A name server that does as it is told.
-struct Other {
+struct FakeUpstream {
     address: SocketAddr,
     is_dead: Arc<AtomicBool>,
     heard: Arc<Mutex<Vec<String>>>,
 }
 
-impl Other {
+impl FakeUpstream {
     /// Sends what `say` makes of each question.
     async fn that(say: impl Fn(Message) -> Vec<Message> + Send + 'static) -> Self {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
@@ -68,16 +68,16 @@ fn answer(question: Message, last: u8) -> Message {
 }
 
 /// The server under test.
-struct Ours {
+struct TestServer {
     address: SocketAddr,
-    names: Names,
-    observed: Arc<Observed>,
+    names: DnsResolver,
+    observed: Arc<DnsStats>,
 }
 
-impl Ours {
+impl TestServer {
     async fn asking(machine: &[SocketAddr]) -> Self {
-        let observed = Arc::new(Observed::default());
-        let names = Names::new(Zone::new("cluster.local", &[]), Arc::clone(&observed));
+        let observed = Arc::new(DnsStats::default());
+        let names = DnsResolver::new(Zone::new("cluster.local", &[]), Arc::clone(&observed));
         let ours = Self { address: start(names.clone()).await, names, observed };
         ours.route(machine, &[]);
         ours
@@ -129,8 +129,8 @@ async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
 
 #[tokio::test]
 async fn a_dead_upstream_costs_one_try_and_is_found_again_when_it_is_back() {
-    let (first, second) = (Other::saying(1).await, Other::saying(2).await);
-    let ours = Ours::asking(&[first.address, second.address]).await;
+    let (first, second) = (FakeUpstream::saying(1).await, FakeUpstream::saying(2).await);
+    let ours = TestServer::asking(&[first.address, second.address]).await;
     first.set_dead(true);
     for number in 0..30 {
         assert_eq!(ours.ask(&format!("n{number}.org.")).await, Ok(2));
@@ -147,8 +147,8 @@ async fn a_dead_upstream_costs_one_try_and_is_found_again_when_it_is_back() {
 async fn nobody_waits_for_silent_upstreams_and_one_that_ignores_probes_is_found_again() {
     let is_known = |question: &Message| question.queries[0].name.to_ascii().ends_with("org.");
     let say = move |it: Message| if is_known(&it) { vec![answer(it, 1)] } else { Vec::new() };
-    let only = Other::that(say).await;
-    let ours = Ours::asking(&[only.address]).await;
+    let only = FakeUpstream::that(say).await;
+    let ours = TestServer::asking(&[only.address]).await;
     only.set_dead(true);
     assert_eq!(ours.ask("first.org.").await, Err(ResponseCode::ServFail));
     until("silence", async || ours.silent() == [only.address]).await;
@@ -163,9 +163,10 @@ async fn nobody_waits_for_silent_upstreams_and_one_that_ignores_probes_is_found_
 #[tokio::test]
 async fn a_name_that_is_never_answered_silences_no_server_and_is_asked_once_for_all() {
     let is_slow = |question: &Message| question.queries[0].name.to_ascii().starts_with("slow");
-    let only = Other::that(move |it| if is_slow(&it) { Vec::new() } else { vec![answer(it, 1)] });
+    let only =
+        FakeUpstream::that(move |it| if is_slow(&it) { Vec::new() } else { vec![answer(it, 1)] });
     let only = only.await;
-    let ours = Ours::asking(&[only.address]).await;
+    let ours = TestServer::asking(&[only.address]).await;
     let all = join_all((0..20).map(|_| ours.ask("slow.org."))).await;
     assert_eq!(all, [Err(ResponseCode::ServFail); 20]);
     assert_eq!(only.heard("slow"), 2, "once, and once more for a lost datagram");
@@ -177,9 +178,9 @@ async fn who_refuses_or_is_not_there_is_passed_over_and_the_answer_is_remembered
     let refuse = |it: Message| {
         vec![Message::error_msg(it.metadata.id, it.metadata.op_code, ResponseCode::Refused)]
     };
-    let (refuses, knows) = (Other::that(refuse).await, Other::saying(3).await);
+    let (refuses, knows) = (FakeUpstream::that(refuse).await, FakeUpstream::saying(3).await);
     let nobody = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    let ours = Ours::asking(&[nobody, refuses.address, knows.address]).await;
+    let ours = TestServer::asking(&[nobody, refuses.address, knows.address]).await;
     assert_eq!((ours.ask("www.org.").await, ours.ask("WWW.org.").await), (Ok(3), Ok(3)));
     assert_eq!((knows.heard("www"), knows.heard("WWW")), (1, 0));
     let remembered = ours.observed.answers().filter(|(source, ..)| *source == Source::Cache);
@@ -188,20 +189,23 @@ async fn who_refuses_or_is_not_there_is_passed_over_and_the_answer_is_remembered
 
 #[tokio::test]
 async fn answers_with_another_id_or_to_another_question_are_not_heard() {
-    let forger = Other::that(|question| {
+    let forger = FakeUpstream::that(|question| {
         let (mut other_id, mut other_name) = (question.clone(), question.clone());
         other_id.metadata.id ^= 1;
         other_name.queries[0].name = Name::from_ascii("bank.org.").expect("a name");
         vec![answer(other_id, 66), answer(other_name, 66), answer(question, 1)]
     });
-    assert_eq!(Ours::asking(&[forger.await.address]).await.ask("www.org.").await, Ok(1));
+    assert_eq!(TestServer::asking(&[forger.await.address]).await.ask("www.org.").await, Ok(1));
 }
 
 #[tokio::test]
 async fn the_longest_stub_domain_counts_and_a_change_counts_at_once() {
-    let (world, corp, lab) =
-        (Other::saying(1).await, Other::saying(2).await, Other::saying(3).await);
-    let ours = Ours::asking(&[world.address]).await;
+    let (world, corp, lab) = (
+        FakeUpstream::saying(1).await,
+        FakeUpstream::saying(2).await,
+        FakeUpstream::saying(3).await,
+    );
+    let ours = TestServer::asking(&[world.address]).await;
     assert_eq!(ours.ask("a.lab.corp.").await, Ok(1));
     ours.route(&[world.address], &[("corp", corp.address), ("lab.corp", lab.address)]);
     for (name, last) in [("a.Lab.corp.", 3), ("alab.corp.", 2), ("corp.", 2), ("acorp.", 1)] {
@@ -223,16 +227,16 @@ async fn an_answer_that_is_cut_is_fetched_by_tcp() {
         ports: Vec::new(),
         backends: (0..200).map(pod).collect(),
     });
-    let ours = Ours::asking(&[start(upstream).await]).await;
+    let ours = TestServer::asking(&[start(upstream).await]).await;
     let found = addresses(&resolver(ours.address, true), "many.a.svc.example.org.").await;
     assert_eq!(found.map(|all| all.len()), Ok(200));
 }
 
 #[tokio::test]
 async fn a_loop_does_not_grow_is_named_and_harms_no_other_name() {
-    let world = Other::saying(1).await;
-    let ours = Ours::asking(&[]).await;
-    let back = Ours::asking(&[ours.address]).await;
+    let world = FakeUpstream::saying(1).await;
+    let ours = TestServer::asking(&[]).await;
+    let back = TestServer::asking(&[ours.address]).await;
     ours.route(&[world.address], &[("corp", back.address)]);
     assert!(ours.ask("www.corp.").await.is_err());
     let loops =

@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::head;
 use crate::connection::Client;
-use crate::table::{Edit, Filter, NewPath, Redirect};
+use crate::table::{Filter, HeaderEdit, NewPath, Redirect};
 
 /// Of what only a table that nobody has checked can hold.
 const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
@@ -50,17 +50,17 @@ pub(super) fn behind(filters: [&[Filter]; 2], headers: &mut HeaderMap) {
     }
 }
 
-fn edit(edits: &[Edit], headers: &mut HeaderMap) {
+fn edit(edits: &[HeaderEdit], headers: &mut HeaderMap) {
     for edit in edits {
         let (name, value) = match edit {
-            Edit::Remove(name) => {
+            HeaderEdit::Remove(name) => {
                 headers.remove(name.as_str());
                 continue;
             }
-            Edit::Set(name, value) | Edit::Add(name, value) => (name, value),
+            HeaderEdit::Set(name, value) | HeaderEdit::Add(name, value) => (name, value),
         };
         if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse()) {
-            if matches!(edit, Edit::Set(..)) {
+            if matches!(edit, HeaderEdit::Set(..)) {
                 headers.insert(name, value);
             } else {
                 headers.append(name, value);

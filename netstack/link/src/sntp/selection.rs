@@ -16,7 +16,7 @@ pub const TIMES_ALONE: usize = 3;
 
 /// One server's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct ServerSample {
     /// Who says so.
     pub server: IpAddr,
     /// What has to be added to our clock, in milliseconds.
@@ -29,14 +29,14 @@ pub struct Answer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The clock is right, or is to be moved by the answer's offset.
-    Follow(Answer),
+    Follow(ServerSample),
     /// The one server that answers has to be asked again.
     AskAgain(IpAddr),
     /// Most do not agree, so the clock stays as it is; also if nobody answered.
     Disagreement,
 }
 
-impl Answer {
+impl ServerSample {
     /// Whether our clock is as good as right.
     pub fn is_tolerable(&self) -> bool {
         self.offset_milliseconds.unsigned_abs() <= TOLERATED
@@ -51,11 +51,12 @@ impl Answer {
 }
 
 /// Judges the answers of one round, those of the best server first.
-pub fn judge(answers: &[Answer]) -> Verdict {
+pub fn judge(answers: &[ServerSample]) -> Verdict {
     let servers = distinct(answers.iter());
-    let friends = |answer: &Answer| distinct(answers.iter().filter(|it| it.agrees_with(answer)));
+    let friends =
+        |answer: &ServerSample| distinct(answers.iter().filter(|it| it.agrees_with(answer)));
     // Of several the most exact, and of those the first: max_by_key takes the last.
-    let worth = |answer: &&Answer| (friends(answer), Reverse(answer.error_milliseconds));
+    let worth = |answer: &&ServerSample| (friends(answer), Reverse(answer.error_milliseconds));
     let Some(best) = answers.iter().rev().max_by_key(worth) else {
         return Verdict::Disagreement;
     };
@@ -75,7 +76,7 @@ pub fn judge(answers: &[Answer]) -> Verdict {
     Verdict::Follow(*best)
 }
 
-fn distinct<'a>(answers: impl Iterator<Item = &'a Answer>) -> usize {
+fn distinct<'a>(answers: impl Iterator<Item = &'a ServerSample>) -> usize {
     answers.map(|answer| answer.server).collect::<std::collections::BTreeSet<_>>().len()
 }
 
@@ -85,8 +86,12 @@ mod tests {
 
     const DAY: i64 = 86_400_000;
 
-    fn answer(server: u8, offset_milliseconds: i64) -> Answer {
-        Answer { server: [10, 0, 0, server].into(), offset_milliseconds, error_milliseconds: 30 }
+    fn answer(server: u8, offset_milliseconds: i64) -> ServerSample {
+        ServerSample {
+            server: [10, 0, 0, server].into(),
+            offset_milliseconds,
+            error_milliseconds: 30,
+        }
     }
 
     fn judged(answers: &[(u8, i64)]) -> Verdict {
@@ -124,7 +129,7 @@ mod tests {
 
     #[test]
     fn answers_agree_as_far_as_their_errors_allow() {
-        let vague = Answer { error_milliseconds: 2_000, ..answer(1, 1_500) };
+        let vague = ServerSample { error_milliseconds: 2_000, ..answer(1, 1_500) };
         assert_eq!(judge(&[vague, answer(2, 0)]), Verdict::Follow(answer(2, 0)));
         assert_eq!(judged(&[(1, 1_500), (2, 0)]), Verdict::Disagreement);
     }

@@ -13,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 
 use super::packet::UDP_PAYLOAD_BYTES_MAX;
 use super::{DNS_PORT, HOST_ADDRESS, Outbound, is_metadata, udp};
-use crate::names::{self, NO_ERROR, NO_SUCH_NAME, REFUSED, SERVER_FAILURE, TYPE_A, TYPE_AAAA};
+use crate::dns::{self, NO_ERROR, NO_SUCH_NAME, REFUSED, SERVER_FAILURE, TYPE_A, TYPE_AAAA};
 
 /// Bounds threads and file descriptors while the nameservers are silent.
 const QUERIES_MAX: usize = 128;
@@ -53,20 +53,20 @@ impl Resolver {
         let (sender, receiver) = Socket::pair(Domain::UNIX, Type::DGRAM.nonblocking(), None)?;
         let resolver = Arc::clone(self);
         std::thread::Builder::new().name("dns".to_owned()).spawn(move || {
-            let failure = || names::response(&query, SERVER_FAILURE, &[]);
+            let failure = || dns::response(&query, SERVER_FAILURE, &[]);
             resolver.resolve(&query).or_else(failure).map(|response| sender.send(&response))
         })?;
         Ok(receiver)
     }
 
     fn resolve(&self, query: &[u8]) -> Option<Vec<u8>> {
-        let (name, kind, _) = names::question(query)?;
+        let (name, kind, _) = dns::question(query)?;
         let servers = self.servers();
         let uses_host = servers.is_empty() || self.host_resolved.contains(&name);
         if uses_host && kind == TYPE_A {
             look_up_on_host(query, &name)
         } else if uses_host || (self.hides_ipv6 && kind == TYPE_AAAA) {
-            names::response(query, NO_ERROR, &[])
+            dns::response(query, NO_ERROR, &[])
         } else {
             forward(query, &servers)
         }
@@ -87,7 +87,7 @@ fn look_up_on_host(query: &[u8], name: &str) -> Option<Vec<u8>> {
         Ok(found) => found,
         // The standard library exposes EAI_NONAME only as text.
         Err(error) if error.to_string().contains("not known") => {
-            return names::response(query, NO_SUCH_NAME, &[]);
+            return dns::response(query, NO_SUCH_NAME, &[]);
         }
         Err(_) => return None,
     };
@@ -99,7 +99,7 @@ fn look_up_on_host(query: &[u8], name: &str) -> Option<Vec<u8>> {
     // Eight records fit a 512-byte response with any name.
     let mut addresses: Vec<_> = reachable.take(8).collect();
     addresses.dedup();
-    names::response(query, NO_ERROR, &addresses)
+    dns::response(query, NO_ERROR, &addresses)
 }
 
 /// Asks the servers in order. A late response from an earlier server still counts.

@@ -19,7 +19,7 @@ use socket2::{Domain, Socket, TcpKeepalive, Type};
 
 use super::packet::Packet;
 use crate::flow::Flow;
-use crate::gateway::wire::Wire;
+use crate::gateway::device::QueueDevice;
 use crate::gateway::{CARD, Interest, tcp_socket};
 
 /// Leaves time for five retransmissions of the SYN.
@@ -40,7 +40,7 @@ enum State {
 struct Stack {
     interface: Interface,
     sockets: SocketSet<'static>,
-    wire: Wire,
+    wire: QueueDevice,
     flow: Flow,
 }
 
@@ -116,7 +116,7 @@ impl Connection {
 
 impl Stack {
     fn accept(now: Instant, syn: &Packet, host: TcpStream) -> io::Result<Self> {
-        let mut wire = Wire::default();
+        let mut wire = QueueDevice::default();
         let mut config = Config::new(CARD.into());
         config.random_seed = now.total_micros().unsigned_abs();
         let mut interface = Interface::new(config, &mut wire, now);

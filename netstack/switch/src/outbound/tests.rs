@@ -114,14 +114,14 @@ fn dns_fails_over_past_silent_and_failing_servers() {
     let [silent, failing, working] = [server(), server(), server()];
     let nameservers = vec![failing.1, silent.1, working.1];
     let mut relay = relay(Outbound { nameservers, ..Outbound::default() });
-    let query = names::tests::query("example.test", names::TYPE_A);
+    let query = dns::tests::query("example.test", dns::TYPE_A);
     send(&mut relay, towards(DNS, 4000).udp_reply(&query));
-    let response = |code| names::response(&query, code, &[]).expect("a query");
-    for (socket, code) in [(failing.0, names::REFUSED), (working.0, names::NO_SUCH_NAME)] {
+    let response = |code| dns::response(&query, code, &[]).expect("a query");
+    for (socket, code) in [(failing.0, dns::REFUSED), (working.0, dns::NO_SUCH_NAME)] {
         let (_, client) = socket.recv_from(&mut [0; 512]).expect("a query");
         socket.send_to(&response(code), client).expect("send");
     }
-    assert_eq!(datagram(&mut relay), response(names::NO_SUCH_NAME));
+    assert_eq!(datagram(&mut relay), response(dns::NO_SUCH_NAME));
     assert_eq!(relay.interests().count(), 0);
 }
 
@@ -132,11 +132,11 @@ fn dns_answers_host_resolved_names_and_aaaa_without_the_upstream() {
     let host_resolved = vec!["127.0.0.1".to_owned()];
     let mut relay = relay(Outbound { nameservers: vec![address], host_resolved, stand_ins: None });
     for (name, kind, addresses) in
-        [("127.0.0.1", names::TYPE_A, &[HOST_ADDRESS][..]), ("example.test", names::TYPE_AAAA, &[])]
+        [("127.0.0.1", dns::TYPE_A, &[HOST_ADDRESS][..]), ("example.test", dns::TYPE_AAAA, &[])]
     {
-        let query = names::tests::query(name, kind);
+        let query = dns::tests::query(name, kind);
         send(&mut relay, towards(DNS, 4000).udp_reply(&query));
-        assert_eq!(Some(datagram(&mut relay)), names::response(&query, names::NO_ERROR, addresses));
+        assert_eq!(Some(datagram(&mut relay)), dns::response(&query, dns::NO_ERROR, addresses));
     }
 }
 

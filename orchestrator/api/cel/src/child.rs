@@ -7,10 +7,10 @@ use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 
 use crate::Limits;
-use crate::confinement::{Fuse, confine};
-use crate::language::{Language, Scope, values};
-use crate::rules::{self, Node};
-use crate::wire::{self, Evaluated, Request};
+use crate::interpreter::{Interpreter, Scope, values};
+use crate::sandbox::{CpuTimer, confine};
+use crate::validation_rules::{self, Node};
+use crate::wire::{self, EvaluationResult, Request};
 
 /// Parser and evaluation recurse. Only what is touched of it is memory.
 const STACK_BYTES: usize = 32 << 20;
@@ -30,9 +30,9 @@ fn converse() -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut reader = BufReader::new(&socket);
     let limits: Limits = serde_json::from_slice(&read_frame(&mut reader)?)?;
-    let mut fuse = Fuse::new()?;
+    let mut fuse = CpuTimer::new()?;
     confine(limits.memory_bytes)?;
-    let (language, mut schemas) = (Language::new(), HashMap::new());
+    let (language, mut schemas) = (Interpreter::new(), HashMap::new());
     loop {
         let request = read_frame(&mut reader)?;
         fuse.grant(limits.processor_time)?;
@@ -50,7 +50,7 @@ fn read_frame(reader: &mut impl Read) -> io::Result<Vec<u8>> {
 }
 
 fn answer(
-    language: &Language,
+    language: &Interpreter,
     schemas: &mut HashMap<usize, Node>,
     request: Request<'_>,
 ) -> io::Result<Vec<u8>> {
@@ -65,7 +65,7 @@ fn answer(
                 scope.bind(name, values::from_json(value));
             }
             let values = expressions.iter().map(|it| values::to_json(&scope.run(it)?)).collect();
-            wire::frame(&Evaluated { values, questions: scope.into_questions() })
+            wire::frame(&EvaluationResult { values, questions: scope.into_questions() })
         }
         Request::Learn { number, schema, alone } => {
             if alone {
@@ -76,7 +76,7 @@ fn answer(
         }
         Request::Judge { schema, object, old } => {
             let schema = schemas.get(&schema).ok_or(io::ErrorKind::NotFound)?;
-            wire::frame(&rules::judge(language, schema, &object, old.as_deref()))
+            wire::frame(&validation_rules::judge(language, schema, &object, old.as_deref()))
         }
     })
 }

@@ -9,27 +9,27 @@ use podium_types::validation::Cause;
 use serde_json::{Map, Value};
 
 /// What understands CEL.
-pub trait Expressions: Send + Sync {
+pub trait CelEngine: Send + Sync {
     /// Says of each expression why it cannot be run with variables of these names, if it cannot. A name may also be one of
     /// the `variables.NAME`, or that of objects which may be made: `Object`, `JSONPatch`.
     fn check<'a>(
         &'a self,
         expressions: &'a [String],
         variables: &'a [&'a str],
-    ) -> BoxFuture<'a, Result<Vec<Option<String>>, Stopped>>;
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>>;
 
     /// Gives the value of each expression, or why it has none.
     fn evaluate<'a>(
         &'a self,
         evaluation: &'a Evaluation,
-    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>>;
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, EvaluationAborted>>;
 
     /// The same for expressions that may ask `authorizer`.
     fn evaluate_with<'a>(
         &'a self,
         evaluation: &'a Evaluation,
-        _: &'a dyn Access,
-    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>> {
+        _: &'a dyn CelAuthorizer,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, EvaluationAborted>> {
         self.evaluate(evaluation)
     }
 
@@ -40,11 +40,11 @@ pub trait Expressions: Send + Sync {
         schema: &'a Arc<Value>,
         object: &'a Value,
         old: Option<&'a Value>,
-    ) -> BoxFuture<'a, Result<Vec<Cause>, Stopped>>;
+    ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>>;
 }
 
 /// What `authorizer` is in an expression.
-pub trait Access: Send + Sync {
+pub trait CelAuthorizer: Send + Sync {
     /// The status of a SubjectAccessReview with this spec. One that names no user is about who makes the request.
     fn review<'a>(&'a self, spec: &'a Value) -> BoxFuture<'a, Value>;
 }
@@ -63,31 +63,31 @@ pub struct Evaluation {
 /// That no answer came: the expressions took too much time or memory, or there is nobody to run them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Stopped(pub String);
+pub struct EvaluationAborted(pub String);
 
 /// A server that runs no expressions, as in the simulator.
 #[derive(Debug, Default)]
-pub struct NoExpressions;
+pub struct NoCelEngine;
 
-impl NoExpressions {
-    fn refuse<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, Stopped>> {
-        Box::pin(async { Err(Stopped("this server runs no expressions".to_owned())) })
+impl NoCelEngine {
+    fn refuse<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, EvaluationAborted>> {
+        Box::pin(async { Err(EvaluationAborted("this server runs no expressions".to_owned())) })
     }
 }
 
-impl Expressions for NoExpressions {
+impl CelEngine for NoCelEngine {
     fn check<'a>(
         &'a self,
         _: &'a [String],
         _: &'a [&'a str],
-    ) -> BoxFuture<'a, Result<Vec<Option<String>>, Stopped>> {
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
         Self::refuse()
     }
 
     fn evaluate<'a>(
         &'a self,
         _: &'a Evaluation,
-    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>> {
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, EvaluationAborted>> {
         Self::refuse()
     }
 
@@ -96,7 +96,7 @@ impl Expressions for NoExpressions {
         _: &'a Arc<Value>,
         _: &'a Value,
         _: Option<&'a Value>,
-    ) -> BoxFuture<'a, Result<Vec<Cause>, Stopped>> {
+    ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>> {
         Self::refuse()
     }
 }

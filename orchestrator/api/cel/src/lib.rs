@@ -12,11 +12,11 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod child;
-mod confinement;
 pub mod expressions;
-mod language;
+mod interpreter;
 mod pool;
-mod rules;
+mod sandbox;
+mod validation_rules;
 mod wire;
 
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! The parent: children when they are needed, and none when they are not. Who gets one when is decided in [`turns`].
+//! The parent: children when they are needed, and none when they are not. Who gets one when is decided in [`fair_queue`].
 
+mod fair_queue;
 mod process;
-mod turns;
 
 use std::borrow::Cow;
 use std::ffi::OsString;
@@ -16,11 +16,11 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Limits;
-use crate::expressions::{Access, Evaluation, Expressions, Stopped};
-use crate::wire::{self, Evaluated, Objection, Request};
+use crate::expressions::{CelAuthorizer, CelEngine, Evaluation, EvaluationAborted};
+use crate::wire::{self, EvaluationResult, Request, RuleViolation};
 
-use process::{End, Process};
-use turns::{Party, Turns};
+use fair_queue::{FairQueue, FlowKey};
+use process::{Process, WorkerFailure};
 
 /// So many are parsed in one request: a definition may have a thousand, and each request has its own time.
 const CHECKED_AT_ONCE: usize = 16;
@@ -33,12 +33,12 @@ pub struct Pool(Arc<Shared>);
 struct Shared {
     arguments: Vec<OsString>,
     limits: Limits,
-    turns: Turns,
-    idle: Mutex<Idle>,
+    turns: FairQueue,
+    idle: Mutex<IdleWorkers>,
 }
 
 #[derive(Default)]
-struct Idle {
+struct IdleWorkers {
     /// And since when; the last to have worked is the next, so that the others can end.
     children: Vec<(Process, Instant)>,
     /// Whether a task waits to end them.
@@ -53,7 +53,7 @@ impl Pool {
         Self(Arc::new(Shared {
             arguments,
             limits,
-            turns: Turns::default(),
+            turns: FairQueue::default(),
             idle: Mutex::default(),
         }))
     }
@@ -66,12 +66,12 @@ impl Pool {
 
     async fn ask<Answer: DeserializeOwned>(
         &self,
-        party: Party,
+        party: FlowKey,
         request: &Request<'_>,
         schema: Option<&Arc<Value>>,
-    ) -> Result<Answer, End> {
+    ) -> Result<Answer, WorkerFailure> {
         let turn = timeout(self.0.limits.patience, self.0.turns.take(party)).await;
-        let turn = turn.map_err(|_| End::Crowded)?;
+        let turn = turn.map_err(|_| WorkerFailure::Crowded)?;
         let (shared, request, schema) =
             (Arc::clone(&self.0), wire::frame(request), schema.cloned());
         // It goes on if the client leaves: else leaving would be a way to end children, and never to be found out.
@@ -84,33 +84,33 @@ impl Pool {
             }
             answer
         });
-        let answer = exchange.await.map_err(|_| End::Crashed)??;
-        serde_json::from_slice(&answer).map_err(|_| End::Crashed)
+        let answer = exchange.await.map_err(|_| WorkerFailure::Crashed)??;
+        serde_json::from_slice(&answer).map_err(|_| WorkerFailure::Crashed)
     }
 
     async fn check_some(
         &self,
         expressions: &[String],
         variables: &[&str],
-    ) -> Result<Vec<Option<String>>, End> {
+    ) -> Result<Vec<Option<String>>, WorkerFailure> {
         let variables = variables.iter().map(|it| (*it).to_owned()).collect();
         let request = Request::Check { expressions: expressions.into(), variables };
-        self.ask(Party::of(expressions, ""), &request, None).await
+        self.ask(FlowKey::of(expressions, ""), &request, None).await
     }
 
     async fn check_all(
         &self,
         expressions: &[String],
         variables: &[&str],
-    ) -> Result<Vec<Option<String>>, End> {
+    ) -> Result<Vec<Option<String>>, WorkerFailure> {
         let (mut faults, mut at_once) = (Vec::new(), CHECKED_AT_ONCE);
         while let Some(some) = expressions[faults.len()..].chunks(at_once).next() {
             match self.check_some(some, variables).await {
                 Ok(found) if found.len() == some.len() => faults.extend(found),
-                Ok(_) => return Err(End::Crashed),
+                Ok(_) => return Err(WorkerFailure::Crashed),
                 // One of them ends the parser. The first that does is named, and those behind it are not looked at.
-                Err(End::Crashed) if some.len() > 1 => at_once = 1,
-                Err(End::Crashed) => {
+                Err(WorkerFailure::Crashed) if some.len() > 1 => at_once = 1,
+                Err(WorkerFailure::Crashed) => {
                     faults.push(Some("compilation failed: Syntax error".to_owned()));
                     faults.resize(expressions.len(), None);
                 }
@@ -123,11 +123,11 @@ impl Pool {
     async fn evaluate_all(
         &self,
         evaluation: &Evaluation,
-        access: Option<&dyn Access>,
-    ) -> Result<Vec<Result<Value, String>>, Stopped> {
+        access: Option<&dyn CelAuthorizer>,
+    ) -> Result<Vec<Result<Value, String>>, EvaluationAborted> {
         let Evaluation { bindings, variables, expressions } = evaluation;
         let namespace = bindings.get("request").and_then(|it| it["namespace"].as_str());
-        let party = Party::of((variables, expressions), namespace.unwrap_or_default());
+        let party = FlowKey::of((variables, expressions), namespace.unwrap_or_default());
         let mut decisions = Vec::new();
         loop {
             let request = Request::Evaluate {
@@ -136,13 +136,13 @@ impl Pool {
                 expressions: expressions.into(),
                 decisions: access.map(|_| Cow::Borrowed(&decisions[..])),
             };
-            let Evaluated { values, questions } = self.ask(party, &request, None).await?;
+            let EvaluationResult { values, questions } = self.ask(party, &request, None).await?;
             if values.len() != expressions.len() {
-                return Err(End::Crashed.into());
+                return Err(WorkerFailure::Crashed.into());
             }
             let Some(access) = access.filter(|_| !questions.is_empty()) else { return Ok(values) };
             if decisions.len() + questions.len() > QUESTIONS_MAX {
-                return Err(End::Inquisitive.into());
+                return Err(WorkerFailure::Inquisitive.into());
             }
             for question in questions {
                 let decision = access.review(&question).await;
@@ -153,7 +153,7 @@ impl Pool {
 }
 
 impl Shared {
-    fn idle(&self) -> MutexGuard<'_, Idle> {
+    fn idle(&self) -> MutexGuard<'_, IdleWorkers> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -161,14 +161,14 @@ impl Shared {
         self: &Arc<Self>,
         request: &[u8],
         schema: Option<&Arc<Value>>,
-    ) -> Result<Vec<u8>, End> {
+    ) -> Result<Vec<u8>, WorkerFailure> {
         let mut waiting = std::iter::from_fn(|| self.idle().children.pop());
         let mut child = match waiting.find_map(|(mut it, _)| it.is_alive().then_some(it)) {
             Some(child) => child,
             None => Process::start(&self.arguments, self.limits).await?,
         };
         let answer = timeout(self.limits.patience, child.ask(request, schema)).await;
-        let answer = answer.map_err(|_| End::Silent)??;
+        let answer = answer.map_err(|_| WorkerFailure::Silent)??;
         if !child.has_grown() {
             let mut idle = self.idle();
             idle.children.push((child, Instant::now()));
@@ -197,27 +197,27 @@ impl Shared {
     }
 }
 
-impl Expressions for Pool {
+impl CelEngine for Pool {
     fn check<'a>(
         &'a self,
         expressions: &'a [String],
         variables: &'a [&'a str],
-    ) -> BoxFuture<'a, Result<Vec<Option<String>>, Stopped>> {
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
         Box::pin(async move { Ok(self.check_all(expressions, variables).await?) })
     }
 
     fn evaluate<'a>(
         &'a self,
         evaluation: &'a Evaluation,
-    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>> {
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, EvaluationAborted>> {
         Box::pin(self.evaluate_all(evaluation, None))
     }
 
     fn evaluate_with<'a>(
         &'a self,
         evaluation: &'a Evaluation,
-        access: &'a dyn Access,
-    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, Stopped>> {
+        access: &'a dyn CelAuthorizer,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, EvaluationAborted>> {
         Box::pin(self.evaluate_all(evaluation, Some(access)))
     }
 
@@ -226,13 +226,13 @@ impl Expressions for Pool {
         schema: &'a Arc<Value>,
         object: &'a Value,
         old: Option<&'a Value>,
-    ) -> BoxFuture<'a, Result<Vec<Cause>, Stopped>> {
+    ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>> {
         Box::pin(async move {
             let number = process::number_of(schema);
-            let party = Party::of(number, object::namespace(object));
+            let party = FlowKey::of(number, object::namespace(object));
             let (object, old) = (Cow::Borrowed(object), old.map(Cow::Borrowed));
             let request = Request::Judge { schema: number, object, old };
-            let objections: Vec<Objection> = self.ask(party, &request, Some(schema)).await?;
+            let objections: Vec<RuleViolation> = self.ask(party, &request, Some(schema)).await?;
             Ok(objections.into_iter().map(Cause::from).collect())
         })
     }

@@ -14,7 +14,7 @@ pub(crate) const ANSWER_BYTES_MAX: usize = 6 << 20;
 pub(crate) enum Request<'a> {
     /// Answered by `Vec<Option<String>>`.
     Check { expressions: Cow<'a, [String]>, variables: Vec<String> },
-    /// Answered by [`Evaluated`].
+    /// Answered by [`EvaluationResult`].
     Evaluate {
         bindings: Cow<'a, Map<String, Value>>,
         variables: Cow<'a, [(String, String)]>,
@@ -29,7 +29,7 @@ pub(crate) enum Request<'a> {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Evaluated {
+pub(crate) struct EvaluationResult {
     pub(crate) values: Vec<Result<Value, String>>,
     /// For the authorizer. If there are any, the values do not count: the parent asks, and sends the request again.
     pub(crate) questions: Vec<Value>,
@@ -37,14 +37,14 @@ pub(crate) struct Evaluated {
 
 /// A [`Cause`], with the reason as a rule names it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Objection {
+pub(crate) struct RuleViolation {
     pub(crate) reason: String,
     pub(crate) field: String,
     pub(crate) message: String,
 }
 
-impl From<Objection> for Cause {
-    fn from(Objection { reason, field, message }: Objection) -> Self {
+impl From<RuleViolation> for Cause {
+    fn from(RuleViolation { reason, field, message }: RuleViolation) -> Self {
         let others = [CauseReason::Required, CauseReason::Forbidden, CauseReason::Duplicate];
         let reason = others.into_iter().find(|it| it.as_str() == reason);
         Self { reason: reason.unwrap_or(CauseReason::Invalid), field, message }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Either, join_all, select};
-use podium_cel::expressions::{Access, Evaluation, Expressions, Stopped};
+use podium_cel::expressions::{CelAuthorizer, CelEngine, Evaluation, EvaluationAborted};
 use podium_cel::{Limits, Pool};
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ fn evaluation(expression: &str) -> Evaluation {
     Evaluation { expressions: vec![expression.to_owned()], ..Evaluation::default() }
 }
 
-async fn value(pool: &Pool, expression: &str) -> Result<Value, Stopped> {
+async fn value(pool: &Pool, expression: &str) -> Result<Value, EvaluationAborted> {
     Ok(pool.evaluate(&evaluation(expression)).await?.remove(0).expect("a value"))
 }
 
@@ -132,7 +132,7 @@ async fn each_schema_has_its_own_rules_also_in_the_place_of_one_that_is_gone() {
 #[tokio::test]
 async fn the_authorizer_is_asked_what_an_expression_wants_to_know_and_not_for_ever() {
     struct Readers;
-    impl Access for Readers {
+    impl CelAuthorizer for Readers {
         fn review<'a>(&'a self, spec: &'a Value) -> BoxFuture<'a, Value> {
             Box::pin(async { json!({"allowed": spec["resourceAttributes"]["verb"] == "get"}) })
         }

@@ -6,9 +6,9 @@ use podium_types::{namespace, restore_hold};
 use serde_json::Value;
 
 use crate::Reason;
-use crate::glance::{changed, condition, text};
-use crate::place::Inquiry;
-use crate::trouble::{About, Finding, Severity, Trouble, quote, word};
+use crate::namespace::ObjectCache;
+use crate::summary::{changed, condition, text};
+use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, word};
 
 /// For each of [`CONDITIONS`]: what follows from its being false, and what to do.
 const FAILURES: [(Reason, &str, &str); 3] = [
@@ -30,8 +30,8 @@ const FAILURES: [(Reason, &str, &str); 3] = [
 ];
 
 /// The worst that is to be said, also if there is no plan.
-pub(crate) fn plan(inquiry: &Inquiry<'_>) -> Trouble {
-    let about = About::new("BackupPlan", "", CLUSTER);
+pub(crate) fn plan(inquiry: &ObjectCache<'_>) -> Trouble {
+    let about = ObjectRef::new("BackupPlan", "", CLUSTER);
     let mark = inquiry.look.state.get(RESTORE_KEY).and_then(|it| serde_json::from_slice(it).ok());
     if let Some(mark) = mark.filter(|it: &Value| it["phase"] != "Done") {
         let because = format!("the restore of {} is not done", word(text(&mark, &["backup"])));

@@ -5,30 +5,30 @@ use podium_types::kinds::podium::cluster_upgrade::CLUSTER;
 use podium_types::object::list_at;
 use serde_json::Value;
 
-use crate::glance::{changed, condition, text};
-use crate::place::Inquiry;
-use crate::trouble::{About, Finding, Severity, Trouble, quote, word};
-use crate::{Reason, node, size};
+use crate::namespace::ObjectCache;
+use crate::summary::{changed, condition, text};
+use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, word};
+use crate::{Reason, capacity, node};
 
 const VOTERS: &str = "voters";
 const STORE: &str = "store";
 
 /// What stops every namespace, and what the API tells everybody who tries to write: listed in `home`.
-pub(crate) fn of_all(inquiry: &Inquiry<'_>, home: &str) -> Vec<Trouble> {
+pub(crate) fn of_all(inquiry: &ObjectCache<'_>, home: &str) -> Vec<Trouble> {
     let all = no_quorum(inquiry).into_iter().chain(no_room(inquiry));
-    let all = all.chain(Some(size::controllers(inquiry)).filter(Trouble::is_wrong));
+    let all = all.chain(Some(capacity::controllers(inquiry)).filter(Trouble::is_wrong));
     all.map(|it| Trouble { namespace: home.to_owned(), ..it }).collect()
 }
 
 /// That nobody leads, if it is so.
-pub(crate) fn no_quorum(inquiry: &Inquiry<'_>) -> Option<Trouble> {
+pub(crate) fn no_quorum(inquiry: &ObjectCache<'_>) -> Option<Trouble> {
     let (since, why) = inquiry.look.leaderless?;
     let next = "Bring the missing voters back; if they are lost for good, `podium recover` goes on without them";
     let finding = Finding::new(Reason::NoQuorum, quote(why), next)
         .with(Severity::Critical)
         .since(Some(since));
     let what = "Nobody leads the cluster, so pods that run go on, nothing can change, and all else here is as it was last known";
-    Some(finding.told(&About::new("Cluster", "", VOTERS), what))
+    Some(finding.told(&ObjectRef::new("Cluster", "", VOTERS), what))
 }
 
 /// Why nothing new is taken.
@@ -38,18 +38,18 @@ pub(crate) fn full_store() -> Finding {
     Finding::new(Reason::StoreFull, "the store is full", next)
 }
 
-fn no_room(inquiry: &Inquiry<'_>) -> Option<Trouble> {
+fn no_room(inquiry: &ObjectCache<'_>) -> Option<Trouble> {
     let finding = inquiry.look.store_is_full.then(full_store)?.with(Severity::Critical);
-    Some(finding.told(&About::new("Cluster", "", STORE), "The cluster takes no new objects"))
+    Some(finding.told(&ObjectRef::new("Cluster", "", STORE), "The cluster takes no new objects"))
 }
 
 /// The voters, the store, the controllers, or the pod network.
-pub(crate) fn part(inquiry: &Inquiry<'_>, name: &str) -> Option<Trouble> {
-    let about = About::new("Cluster", "", name);
+pub(crate) fn part(inquiry: &ObjectCache<'_>, name: &str) -> Option<Trouble> {
+    let about = ObjectRef::new("Cluster", "", name);
     let fine = |cause: String| Trouble { cause, ..about.fine("") };
     match name {
-        size::CONTROLLERS => Some(size::controllers(inquiry)),
-        size::POD_NETWORK => Some(size::pod_network(inquiry)),
+        capacity::CONTROLLERS => Some(capacity::controllers(inquiry)),
+        capacity::POD_NETWORK => Some(capacity::pod_network(inquiry)),
         STORE => Some(no_room(inquiry).unwrap_or_else(|| fine("The store has room.".to_owned()))),
         VOTERS => Some(no_quorum(inquiry).unwrap_or_else(|| {
             let voters = node::voters(inquiry);
@@ -70,8 +70,8 @@ pub(crate) fn part(inquiry: &Inquiry<'_>, name: &str) -> Option<Trouble> {
 }
 
 /// How far the upgrade is, also if there is none.
-pub(crate) fn upgrade(inquiry: &Inquiry<'_>) -> Trouble {
-    let about = About::new("ClusterUpgrade", "", CLUSTER);
+pub(crate) fn upgrade(inquiry: &ObjectCache<'_>) -> Trouble {
+    let about = ObjectRef::new("ClusterUpgrade", "", CLUSTER);
     let fine = |cause: String| Trouble { cause, ..about.fine("") };
     let upgrade = inquiry.get(resources::CLUSTER_UPGRADES, "", CLUSTER).unwrap_or_default();
     let (version, status) = (text(&upgrade, &["spec", "version"]), &upgrade["status"]);

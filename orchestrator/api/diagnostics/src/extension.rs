@@ -1,16 +1,16 @@
 //! Servers of others that the API depends on: webhooks and APIServices.
 //!
 //! Nobody is called for this. A webhook is known to be down by its Service; one with a URL only by the pods that it has kept from
-//! being made ([`crate::refusal`]).
+//! being made ([`crate::rejected_pods`]).
 
 use podium_types::GroupResource;
 use podium_types::kind::resources;
 use podium_types::object::{self, list_at};
 use serde_json::Value;
 
-use crate::glance::{changed, condition, text};
-use crate::place::{Inquiry, Place};
-use crate::trouble::{About, Finding, Severity, Trouble, quote};
+use crate::namespace::{NamespaceView, ObjectCache};
+use crate::summary::{changed, condition, text};
+use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, service};
 
 const KINDS: [(&str, GroupResource); 3] = [
@@ -24,20 +24,20 @@ pub(crate) fn is_kind(kind: &str) -> bool {
     KINDS.iter().any(|it| it.0.eq_ignore_ascii_case(kind))
 }
 
-pub(crate) fn all(inquiry: &Inquiry<'_>) -> Vec<Trouble> {
+pub(crate) fn all(inquiry: &ObjectCache<'_>) -> Vec<Trouble> {
     let of_kind = |(kind, resource)| {
         inquiry.objects(&resource, None).map(move |it| examine(inquiry, kind, &it))
     };
     KINDS.into_iter().flat_map(of_kind).filter(Trouble::is_wrong).collect()
 }
 
-pub(crate) fn one(inquiry: &Inquiry<'_>, kind: &str, name: &str) -> Option<Trouble> {
+pub(crate) fn one(inquiry: &ObjectCache<'_>, kind: &str, name: &str) -> Option<Trouble> {
     let (kind, resource) = KINDS.into_iter().find(|it| it.0.eq_ignore_ascii_case(kind))?;
     Some(examine(inquiry, kind, &inquiry.get(resource, "", name)?))
 }
 
 /// Where the webhook of this name is set up, as kubectl takes it; for those who may know.
-pub(crate) fn configuration_of(inquiry: &Inquiry<'_>, webhook: &str) -> Option<String> {
+pub(crate) fn configuration_of(inquiry: &ObjectCache<'_>, webhook: &str) -> Option<String> {
     if !inquiry.look.sees_all || !inquiry.may_search() {
         return None;
     }
@@ -48,8 +48,8 @@ pub(crate) fn configuration_of(inquiry: &Inquiry<'_>, webhook: &str) -> Option<S
     })
 }
 
-fn examine(inquiry: &Inquiry<'_>, kind: &str, object: &Value) -> Trouble {
-    let about = About::new(kind, "", object::name(object));
+fn examine(inquiry: &ObjectCache<'_>, kind: &str, object: &Value) -> Trouble {
+    let about = ObjectRef::new(kind, "", object::name(object));
     let delete = format!("`kubectl delete {} {}`", kind.to_lowercase(), about.name);
     if kind == "APIService" {
         let available = condition(object, "Available");
@@ -89,9 +89,9 @@ fn examine(inquiry: &Inquiry<'_>, kind: &str, object: &Value) -> Trouble {
 }
 
 /// Why nothing is behind the Service that a reference names, if nothing is. What to do is a whole sentence.
-fn behind(inquiry: &Inquiry<'_>, reference: &Value) -> Option<Finding> {
+fn behind(inquiry: &ObjectCache<'_>, reference: &Value) -> Option<Finding> {
     let (namespace, name) = (reference["namespace"].as_str()?, reference["name"].as_str()?);
-    let place = Place::new(inquiry, namespace);
+    let place = NamespaceView::new(inquiry, namespace);
     if service::has_endpoint(&place, name) {
         return None;
     }

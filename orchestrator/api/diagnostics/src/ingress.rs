@@ -9,15 +9,15 @@ use podium_types::kinds::networking::{ingress, ingress_class};
 use podium_types::object::{self, list_at};
 use serde_json::Value;
 
-use crate::glance::text;
-use crate::place::Place;
+use crate::namespace::NamespaceView;
+use crate::summary::text;
 use crate::trouble::{Finding, Trouble, quote};
 use crate::{LISTED_MAX, Reason, service};
 
 /// Related objects are usually applied together, in any order.
 const GRACE_SECONDS: i64 = 5;
 
-type Check = fn(&Place<'_>, &Value) -> Option<Finding>;
+type Check = fn(&NamespaceView<'_>, &Value) -> Option<Finding>;
 type Kind = (&'static str, GroupResource, Check);
 
 static KINDS: [Kind; 5] = [
@@ -29,7 +29,7 @@ static KINDS: [Kind; 5] = [
 ];
 
 /// The problems of all such objects in a namespace.
-pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
+pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let diagnosed = KINDS.iter().flat_map(|kind| {
         let objects = place.inquiry.objects(&kind.1, Some(place.name));
         objects.map(move |object| diagnose(place, kind, &object))
@@ -38,12 +38,12 @@ pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
 }
 
 /// Diagnoses one object. `kind` is in lower case.
-pub(crate) fn one(place: &Place<'_>, kind: &str, name: &str) -> Option<Trouble> {
+pub(crate) fn one(place: &NamespaceView<'_>, kind: &str, name: &str) -> Option<Trouble> {
     let kind = KINDS.iter().find(|it| it.0.eq_ignore_ascii_case(kind))?;
     Some(diagnose(place, kind, &place.get(kind.1.clone(), name)?))
 }
 
-fn diagnose(place: &Place<'_>, (kind, _, check): &Kind, object: &Value) -> Trouble {
+fn diagnose(place: &NamespaceView<'_>, (kind, _, check): &Kind, object: &Value) -> Trouble {
     let about = place.about(kind, object::name(object));
     let Some(finding) = check(place, object) else {
         return about.fine("has no known problem; `kubectl describe` shows its Events");
@@ -57,7 +57,7 @@ fn diagnose(place: &Place<'_>, (kind, _, check): &Kind, object: &Value) -> Troub
     }
 }
 
-fn check_ingress(place: &Place<'_>, object: &Value) -> Option<Finding> {
+fn check_ingress(place: &NamespaceView<'_>, object: &Value) -> Option<Finding> {
     let class_name = ingress::class_of(object);
     let class = match class_name {
         Some(name) => place.of_cluster(INGRESS_CLASSES, name),
@@ -92,7 +92,7 @@ fn check_ingress(place: &Place<'_>, object: &Value) -> Option<Finding> {
     })
 }
 
-fn check_secret(place: &Place<'_>, name: &str) -> Option<Finding> {
+fn check_secret(place: &NamespaceView<'_>, name: &str) -> Option<Finding> {
     let problem = match place.get(SECRETS, name) {
         None => "does not exist",
         Some(secret) if secret["type"] != gateway::SECRET_TYPE => {
@@ -105,7 +105,7 @@ fn check_secret(place: &Place<'_>, name: &str) -> Option<Finding> {
 }
 
 /// `port` is a number or a name.
-fn check_backend(place: &Place<'_>, name: &str, port: &Value) -> Option<Finding> {
+fn check_backend(place: &NamespaceView<'_>, name: &str, port: &Value) -> Option<Finding> {
     let Some(backend) = place.get(SERVICES, name) else {
         let because = format!("Service {} does not exist", quote(name));
         return Some(Finding::new(
@@ -135,7 +135,7 @@ fn check_backend(place: &Place<'_>, name: &str, port: &Value) -> Option<Finding>
     })
 }
 
-fn check_gateway(place: &Place<'_>, object: &Value) -> Option<Finding> {
+fn check_gateway(place: &NamespaceView<'_>, object: &Value) -> Option<Finding> {
     let class = text(object, &["spec", "gatewayClassName"]);
     if place.of_cluster(gateway::GATEWAY_CLASSES, class).is_none() {
         let because = format!("GatewayClass {} does not exist", quote(class));
@@ -146,7 +146,7 @@ fn check_gateway(place: &Place<'_>, object: &Value) -> Option<Finding> {
     listeners.chain([&object["status"]]).find_map(failed_condition)
 }
 
-fn check_route(place: &Place<'_>, route: &Value) -> Option<Finding> {
+fn check_route(place: &NamespaceView<'_>, route: &Value) -> Option<Finding> {
     let parents = list_at(route, &["status", "parents"]);
     if parents.is_empty() {
         let next = "Check spec.parentRefs against `kubectl get gateways -A`";

@@ -8,10 +8,10 @@ use podium_types::object::{self, i64_at};
 use serde_json::Value;
 
 use crate::Reason;
-use crate::glance::{Glance, changed, condition, holds, text};
-use crate::place::Inquiry;
+use crate::namespace::ObjectCache;
+use crate::summary::{ObjectSummary, changed, condition, holds, text};
 use crate::trouble::Severity::{Critical, Waiting, Warning};
-use crate::trouble::{self, About, Finding, Severity, Trouble, quote, word};
+use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote, word};
 
 /// So many nodes with the same cause are one trouble.
 const TOGETHER_FROM: usize = 3;
@@ -89,14 +89,14 @@ const SYMPTOMS: [(&str, Reason, Severity, &str); 10] = [
 ];
 
 /// By node: what keeps a pod on it.
-type Blocked = BTreeMap<String, Finding>;
+type DrainBlockers = BTreeMap<String, Finding>;
 
 /// Of all nodes, and of machines that want to become one.
-pub(crate) fn all(inquiry: &Inquiry<'_>) -> Vec<Trouble> {
+pub(crate) fn all(inquiry: &ObjectCache<'_>) -> Vec<Trouble> {
     let unwell: Vec<_> =
         inquiry.glances(&resources::NODES, None).filter(|it| !is_calm(it)).collect();
     let cordoned: Vec<&str> =
-        unwell.iter().filter(|it| it.spec.unschedulable).map(Glance::name).collect();
+        unwell.iter().filter(|it| it.spec.unschedulable).map(ObjectSummary::name).collect();
     let blocked = blocked(inquiry, &cordoned);
     let mut alike = BTreeMap::<(Reason, String), Vec<Trouble>>::new();
     for node in &unwell {
@@ -113,7 +113,7 @@ pub(crate) fn all(inquiry: &Inquiry<'_>) -> Vec<Trouble> {
 }
 
 /// Of the node or the machine of this name. Empty if there is none.
-pub(crate) fn one(inquiry: &Inquiry<'_>, name: &str) -> Vec<Trouble> {
+pub(crate) fn one(inquiry: &ObjectCache<'_>, name: &str) -> Vec<Trouble> {
     let Some(node) = inquiry.get(resources::NODES, "", name) else {
         return inquiry
             .get(resources::MACHINES, "", name)
@@ -123,11 +123,11 @@ pub(crate) fn one(inquiry: &Inquiry<'_>, name: &str) -> Vec<Trouble> {
     };
     let cordoned: &[&str] = if node["spec"]["unschedulable"] == true { &[name] } else { &[] };
     let found = examine(inquiry, &node, &blocked(inquiry, cordoned));
-    if found.is_empty() { vec![About::new("Node", "", name).fine("is ready")] } else { found }
+    if found.is_empty() { vec![ObjectRef::new("Node", "", name).fine("is ready")] } else { found }
 }
 
 /// The names of those that vote, each with whether it is heard.
-pub(crate) fn voters<'a>(inquiry: &Inquiry<'a>) -> Vec<(&'a str, bool)> {
+pub(crate) fn voters<'a>(inquiry: &ObjectCache<'a>) -> Vec<(&'a str, bool)> {
     let is_heard = |name| {
         let node = inquiry.get(resources::NODES, "", name);
         node.is_some_and(|it| condition(&it, "Ready")["status"] != "Unknown")
@@ -136,13 +136,13 @@ pub(crate) fn voters<'a>(inquiry: &Inquiry<'a>) -> Vec<(&'a str, bool)> {
     voters.map(|it| (it.name(), is_heard(it.name()))).collect()
 }
 
-fn is_calm(node: &Glance<'_>) -> bool {
+fn is_calm(node: &ObjectSummary<'_>) -> bool {
     node.is("Ready") && !node.spec.unschedulable && !SYMPTOMS.iter().any(|it| node.is(it.0))
 }
 
-fn examine(inquiry: &Inquiry<'_>, node: &Value, blocked: &Blocked) -> Vec<Trouble> {
+fn examine(inquiry: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> Vec<Trouble> {
     let name = object::name(node);
-    let (about, ready) = (About::new("Node", "", name), condition(node, "Ready"));
+    let (about, ready) = (ObjectRef::new("Node", "", name), condition(node, "Ready"));
     let is_upgraded = object::annotation(node, CORDONED_BY).is_some();
     let is_silent = ready["status"] == "Unknown";
     let mut found = Vec::new();
@@ -185,7 +185,12 @@ fn examine(inquiry: &Inquiry<'_>, node: &Value, blocked: &Blocked) -> Vec<Troubl
     trouble::of_one(found)
 }
 
-fn silent(inquiry: &Inquiry<'_>, about: &About, is_upgraded: bool, ready: &Value) -> Trouble {
+fn silent(
+    inquiry: &ObjectCache<'_>,
+    about: &ObjectRef,
+    is_upgraded: bool,
+    ready: &Value,
+) -> Trouble {
     let (name, since) = (&about.name, changed(ready));
     let machine = inquiry.get(resources::MACHINES, "", name).unwrap_or_default();
     let look = format!("Check its power and its network; `podium logs {name}` has its last words");
@@ -234,8 +239,8 @@ fn together(mut alike: Vec<Trouble>) -> Vec<Trouble> {
 }
 
 /// Disruption budgets that let no pod go from these nodes, which are in order.
-fn blocked(inquiry: &Inquiry<'_>, cordoned: &[&str]) -> Blocked {
-    let mut blocked = Blocked::new();
+fn blocked(inquiry: &ObjectCache<'_>, cordoned: &[&str]) -> DrainBlockers {
+    let mut blocked = DrainBlockers::new();
     if cordoned.is_empty() {
         return blocked;
     }
@@ -256,7 +261,8 @@ fn blocked(inquiry: &Inquiry<'_>, cordoned: &[&str]) -> Blocked {
         }
     }
     for (namespace, budgets) in closed.iter().filter(|(_, budgets)| !budgets.is_empty()) {
-        let stays = |it: &Glance<'_>| it.owner().is_some_and(|(kind, _)| kind == "DaemonSet");
+        let stays =
+            |it: &ObjectSummary<'_>| it.owner().is_some_and(|(kind, _)| kind == "DaemonSet");
         let pods = inquiry.glances(&resources::PODS, Some(namespace));
         for pod in pods.filter(|it| {
             cordoned.binary_search(&it.spec.node_name).is_ok() && it.serves() && !stays(it)
@@ -283,7 +289,7 @@ fn blocked(inquiry: &Inquiry<'_>, cordoned: &[&str]) -> Blocked {
 fn newcomer(machine: &Value) -> Option<Trouble> {
     let spec = &machine["spec"];
     let new = spec.get("newcomer").filter(|_| spec.get("identityKey").is_none())?;
-    let about = About::new("Machine", "", object::name(machine));
+    let about = ObjectRef::new("Machine", "", object::name(machine));
     let approve = format!(
         "Compare the fingerprint on its console, and let it in: `podium machine approve {}`",
         about.name

@@ -2,7 +2,7 @@
 
 mod container;
 mod image;
-mod placement;
+mod scheduling;
 
 use jiff::Timestamp;
 use podium_types::kind::resources;
@@ -10,12 +10,12 @@ use podium_types::object::{self, list_at};
 use podium_types::time::time_of;
 use serde_json::Value;
 
-use crate::glance::{changed, condition, text};
-use crate::place::{self, ENDS_WITHIN_SECONDS, Place, REPEATED_WITHIN_SECONDS};
+use crate::namespace::{self, ENDS_WITHIN_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
+use crate::summary::{changed, condition, text};
 use crate::trouble::{Finding, Severity, Trouble, between, quote, word};
-use crate::{Reason, claim};
+use crate::{Reason, pvc};
 
-pub(crate) use placement::NodeMarks;
+pub(crate) use scheduling::NodeLabelsAndTaints;
 
 /// A pod that takes longer to start, without a word of why, is worth a look: large images come in less.
 const STARTS_WITHIN_SECONDS: i64 = 300;
@@ -24,33 +24,33 @@ const STARTS_WITHIN_SECONDS: i64 = 300;
 pub(crate) const RELEASE: &str = "End the pods that have it there; if that machine is switched off for sure, have it tainted with node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
 
 /// What a pod does, said of one and of several.
-pub(crate) type Doing = [&'static str; 2];
+pub(crate) type PodActivity = [&'static str; 2];
 
-const UNPLACED: Doing = ["has no node", "have no node"];
-const UNSTARTED: Doing = ["does not start", "do not start"];
-pub(crate) const STARTING: Doing = ["is not ready yet", "are not ready yet"];
-const UNREADY: Doing = ["is not ready", "are not ready"];
-const CRASHING: Doing = ["crashes", "crash"];
-pub(crate) const FAILED: Doing = ["has failed", "have failed"];
-const ENDING: Doing = ["is not gone yet", "are not gone yet"];
+const UNPLACED: PodActivity = ["has no node", "have no node"];
+const UNSTARTED: PodActivity = ["does not start", "do not start"];
+pub(crate) const STARTING: PodActivity = ["is not ready yet", "are not ready yet"];
+const UNREADY: PodActivity = ["is not ready", "are not ready"];
+const CRASHING: PodActivity = ["crashes", "crash"];
+pub(crate) const FAILED: PodActivity = ["has failed", "have failed"];
+const ENDING: PodActivity = ["is not gone yet", "are not gone yet"];
 
 /// What is wrong with a pod.
-pub(crate) type Ailment = (Doing, Finding);
+pub(crate) type PodProblem = (PodActivity, Finding);
 
 /// A pod, and where it is.
 #[derive(Clone, Copy)]
 struct Pod<'p, 'a> {
-    place: &'p Place<'a>,
+    place: &'p NamespaceView<'a>,
     object: &'p Value,
 }
 
 /// How the pod of this name is.
-pub(crate) fn one(place: &Place<'_>, name: &str) -> Option<Trouble> {
+pub(crate) fn one(place: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
     place.get(resources::PODS, name).map(|pod| told(place, &pod))
 }
 
 /// How a pod is.
-pub(crate) fn told(place: &Place<'_>, pod: &Value) -> Trouble {
+pub(crate) fn told(place: &NamespaceView<'_>, pod: &Value) -> Trouble {
     let about = place.about("Pod", object::name(pod));
     match examine(place, pod) {
         Some(([does, _], finding)) => finding.told(&about, &format!("{about} {does}")),
@@ -60,7 +60,7 @@ pub(crate) fn told(place: &Place<'_>, pod: &Value) -> Trouble {
 }
 
 /// What is wrong with a pod, if anything is.
-pub(crate) fn examine(place: &Place<'_>, object: &Value) -> Option<Ailment> {
+pub(crate) fn examine(place: &NamespaceView<'_>, object: &Value) -> Option<PodProblem> {
     let pod = Pod { place, object };
     if let Some(deadline) = object::deletion_timestamp(object) {
         return Some((ENDING, pod.ending(deadline)));
@@ -70,7 +70,7 @@ pub(crate) fn examine(place: &Place<'_>, object: &Value) -> Option<Ailment> {
         "Succeeded" => return None,
         "Failed" => (FAILED, pod.failure()),
         _ if pod.node_name().is_empty() => {
-            (UNPLACED, claim::awaited(place, object).unwrap_or_else(|| placement::examine(pod)))
+            (UNPLACED, pvc::awaited(place, object).unwrap_or_else(|| scheduling::examine(pod)))
         }
         _ if ready["status"] == "True" => container::examine(pod)?,
         _ => pod.unready(),
@@ -132,7 +132,7 @@ impl<'p> Pod<'p, '_> {
         Some(Finding::new(reason, because, self.see_node()).since(changed(ready)))
     }
 
-    fn unready(self) -> Ailment {
+    fn unready(self) -> PodProblem {
         let (lost, ready) = (self.lost(), condition(self.object, "Ready"));
         let found = lost.map(|it| (UNREADY, it));
         let found = found.or_else(|| self.unprepared().map(|it| (UNSTARTED, it)));
@@ -154,8 +154,8 @@ impl<'p> Pod<'p, '_> {
         if condition(self.object, "PodReadyToStartContainers")["status"] == "True" {
             return None;
         }
-        let withheld = || claim::withheld(self.place, self.object);
-        if let Some(finding) = claim::awaited(self.place, self.object).or_else(withheld) {
+        let withheld = || pvc::withheld(self.place, self.object);
+        if let Some(finding) = pvc::awaited(self.place, self.object).or_else(withheld) {
             return Some(finding);
         }
         let said = |reason| Some((reason, self.place.said(self.object, reason, |_| true)?));
@@ -220,8 +220,8 @@ impl<'p> Pod<'p, '_> {
             }
             "NodePorts" => Finding::new(
                 Reason::PortTaken,
-                placement::port_taken(self, &format!("on node {node}")),
-                placement::OTHER_PORT,
+                scheduling::port_taken(self, &format!("on node {node}")),
+                scheduling::OTHER_PORT,
             ),
             _ if reason.starts_with("OutOf") => Finding::new(
                 Reason::NoRoom,
@@ -244,7 +244,7 @@ impl<'p> Pod<'p, '_> {
         let held: Vec<&str> = object::finalizers(self.object).collect();
         let lost = if self.node_name().is_empty() { None } else { self.lost() };
         let finding = lost.unwrap_or_else(|| match held.is_empty() {
-            false => place::finalizers(&held.join(", ")),
+            false => namespace::finalizers(&held.join(", ")),
             true => {
                 let because = format!("node {} has not said that all has ended", self.node_name());
                 Finding::new(Reason::Ending, because, self.see_node())

@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use podium_types::containment::{EVENT_PREFIX, PANICKED};
 use podium_types::kinds::{self, resources};
 use podium_types::namespace::{DEFAULT, SYSTEM};
+use podium_types::panic_containment::{EVENT_PREFIX, PANICKED};
 use podium_types::time::time_of;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
 use crate::Reason;
-use crate::glance::text;
-use crate::place::{Inquiry, Place, REPEATED_WITHIN_SECONDS};
-use crate::trouble::{About, Finding, Severity, Trouble, quote, word};
+use crate::namespace::{NamespaceView, ObjectCache, REPEATED_WITHIN_SECONDS};
+use crate::summary::text;
+use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, word};
 
 /// With [`EVENT_BYTES_MAX`], this bounds what Events written by a tenant can cost.
 const EVENTS_MAX: usize = 2 * crate::LISTED_MAX;
 const EVENT_BYTES_MAX: usize = 8 << 10;
 
 /// The quarantined objects of a namespace, or the cluster-scoped ones if it is empty.
-pub(crate) fn all(inquiry: &Inquiry<'_>, namespace: &str) -> Vec<Trouble> {
+pub(crate) fn all(inquiry: &ObjectCache<'_>, namespace: &str) -> Vec<Trouble> {
     let home = if namespace.is_empty() { DEFAULT } else { namespace };
     let prefix = ObjectKey::prefix(&resources::EVENTS, Some(home)) + EVENT_PREFIX;
     let stored = inquiry.look.state.under(&prefix, EVENTS_MAX).into_iter();
@@ -40,7 +40,7 @@ pub(crate) fn all(inquiry: &Inquiry<'_>, namespace: &str) -> Vec<Trouble> {
             it,
         );
     }
-    let place = Place::new(inquiry, namespace);
+    let place = NamespaceView::new(inquiry, namespace);
     let current = latest.into_values().filter(|it| it["reason"] == PANICKED && exists(&place, it));
     let mut troubles: Vec<Trouble> = current.map(trouble).collect();
     troubles.dedup_by(|one, other| one.name == other.name);
@@ -49,7 +49,7 @@ pub(crate) fn all(inquiry: &Inquiry<'_>, namespace: &str) -> Vec<Trouble> {
 
 /// The quarantine of one object. `kind` is in lower case.
 pub(crate) fn one(
-    inquiry: &Inquiry<'_>,
+    inquiry: &ObjectCache<'_>,
     namespace: &str,
     kind: &str,
     name: &str,
@@ -65,7 +65,7 @@ fn involved<'a>(event: &'a Value, field: &str) -> &'a str {
 }
 
 /// Whether the Event's object still exists. Custom resources are assumed to.
-fn exists(place: &Place<'_>, event: &Value) -> bool {
+fn exists(place: &NamespaceView<'_>, event: &Value) -> bool {
     let [api, kind, name, uid] =
         ["apiVersion", "kind", "name", "uid"].map(|it| involved(event, it));
     let (group, version) = api.split_once('/').unwrap_or(("", api));
@@ -79,7 +79,7 @@ fn trouble(event: &Value) -> Trouble {
     let [kind, namespace, name, part] =
         ["kind", "namespace", "name", "fieldPath"].map(|it| involved(event, it));
     let (about, component) =
-        (About::new(kind, namespace, name), word(text(event, &["reportingComponent"])));
+        (ObjectRef::new(kind, namespace, name), word(text(event, &["reportingComponent"])));
     let what = match part {
         "" => format!("{about} is quarantined by {component}"),
         part => format!("On {about}, {} is quarantined by {component}", quote(part)),

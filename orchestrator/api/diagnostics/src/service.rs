@@ -9,10 +9,10 @@ use podium_types::namespace::{DEFAULT, SYSTEM};
 use podium_types::object::{self, list_at};
 use serde_json::Value;
 
-use crate::glance::{Glance, text};
-use crate::place::Place;
+use crate::namespace::NamespaceView;
+use crate::summary::{ObjectSummary, text};
 use crate::trouble::{Finding, Severity, Trouble, of_one, quote};
-use crate::{LISTED_MAX, Reason, balancer, pod, workload};
+use crate::{LISTED_MAX, Reason, load_balancer, pod, workload};
 
 /// Of the pods of a Service without endpoints, so many are asked why.
 const ASKED_MAX: usize = 16;
@@ -33,13 +33,13 @@ pub(crate) struct Template {
 /// The EndpointSlices of one Service. They are parsed once, when they are first asked for.
 #[derive(Default)]
 pub(crate) struct Slices<'a> {
-    glances: Vec<Glance<'a>>,
-    leads: OnceCell<Leads>,
+    glances: Vec<ObjectSummary<'a>>,
+    leads: OnceCell<EndpointSummary>,
 }
 
 /// What they say.
 #[derive(Default)]
-struct Leads {
+struct EndpointSummary {
     /// The pod of the first ready endpoint; empty if that is no pod.
     ready: Option<String>,
     /// The names of their ports.
@@ -47,7 +47,7 @@ struct Leads {
 }
 
 /// Each that leads nowhere costs a walk through the pods, so no more are examined than are listed.
-pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
+pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let mut walks = 0;
     let services = place.inquiry.objects(&resources::SERVICES, Some(place.name));
     let told = services.filter_map(|service| {
@@ -60,30 +60,30 @@ pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
 }
 
 /// How the Service of this name is.
-pub(crate) fn one(place: &Place<'_>, name: &str) -> Option<Trouble> {
+pub(crate) fn one(place: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
     let service = place.get(resources::SERVICES, name)?;
     Some(serving(place, &service).unwrap_or_else(|| empty(place, &service)))
 }
 
 /// All diagnoses of one Service, the worst first.
-pub(crate) fn troubles(place: &Place<'_>, name: &str) -> Vec<Trouble> {
+pub(crate) fn troubles(place: &NamespaceView<'_>, name: &str) -> Vec<Trouble> {
     let Some(service) = place.get(resources::SERVICES, name) else { return Vec::new() };
     serving(place, &service).map_or_else(|| without_endpoints(place, &service), |it| vec![it])
 }
 
 /// A pending LoadBalancer address is a separate problem: endpoints will not fix it.
-fn without_endpoints(place: &Place<'_>, service: &Value) -> Vec<Trouble> {
-    let pending = balancer::of(place, service).filter(|it| it.reason == Reason::NoAddress);
+fn without_endpoints(place: &NamespaceView<'_>, service: &Value) -> Vec<Trouble> {
+    let pending = load_balancer::of(place, service).filter(|it| it.reason == Reason::NoAddress);
     of_one(pending.into_iter().chain([empty(place, service)]).collect())
 }
 
 /// Whether a Service has a ready endpoint.
-pub(crate) fn has_endpoint(place: &Place<'_>, name: &str) -> bool {
+pub(crate) fn has_endpoint(place: &NamespaceView<'_>, name: &str) -> bool {
     leads(place, name, |it| it.ready.is_some())
 }
 
 /// How it is, if something is behind it or nothing has to be.
-fn serving(place: &Place<'_>, service: &Value) -> Option<Trouble> {
+fn serving(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
     let name = object::name(service);
     let about = place.about("Service", name);
     if service["spec"]["type"] == "ExternalName" {
@@ -99,12 +99,14 @@ fn serving(place: &Place<'_>, service: &Value) -> Option<Trouble> {
     let pod = place.get(resources::PODS, &pod).filter(|_| selector(service).is_some());
     Some(match pod.and_then(|pod| wrong_port(place, service, &pod)) {
         Some(finding) => finding.told(&about, &format!("{about} misses its pods")),
-        None => balancer::of(place, service).unwrap_or_else(|| about.fine("has ready endpoints")),
+        None => {
+            load_balancer::of(place, service).unwrap_or_else(|| about.fine("has ready endpoints"))
+        }
     })
 }
 
 /// Why nothing is behind it.
-fn empty(place: &Place<'_>, service: &Value) -> Trouble {
+fn empty(place: &NamespaceView<'_>, service: &Value) -> Trouble {
     let about = place.about("Service", object::name(service));
     let nowhere = format!("{about} leads nowhere");
     let made = object::creation_timestamp(service);
@@ -121,7 +123,7 @@ fn empty(place: &Place<'_>, service: &Value) -> Trouble {
             .told(&about, &nowhere);
     };
     let pods = place.pods().values().flatten().filter(|it| it.is_active() && it.is_in(&selector));
-    let pods: Vec<&Glance<'_>> = pods.collect();
+    let pods: Vec<&ObjectSummary<'_>> = pods.collect();
     let follows = |finding: Finding, what: &str| {
         let severity = if finding.severity == Severity::Warning {
             Severity::Critical
@@ -162,7 +164,11 @@ fn selector(service: &Value) -> Option<LabelSelector> {
 }
 
 /// Asks what the slices of a Service say.
-fn leads<T>(place: &Place<'_>, service: &str, ask: impl FnOnce(&Leads) -> T) -> T {
+fn leads<T>(
+    place: &NamespaceView<'_>,
+    service: &str,
+    ask: impl FnOnce(&EndpointSummary) -> T,
+) -> T {
     let all = place.slices.get_or_init(|| {
         let mut all = BTreeMap::<_, Slices<'_>>::new();
         for slice in place.inquiry.glances(&resources::ENDPOINT_SLICES, Some(place.name)) {
@@ -171,17 +177,17 @@ fn leads<T>(place: &Place<'_>, service: &str, ask: impl FnOnce(&Leads) -> T) -> 
         }
         all
     });
-    let Some(own) = all.get(service) else { return ask(&Leads::default()) };
+    let Some(own) = all.get(service) else { return ask(&EndpointSummary::default()) };
     ask(own.leads.get_or_init(|| {
         let (mut ready, mut ports) = (None, BTreeSet::new());
-        for slice in own.glances.iter().map(Glance::whole) {
+        for slice in own.glances.iter().map(ObjectSummary::whole) {
             let pod = ready_endpoint(&slice).map(|it| text(it, &["targetRef", "name"]).to_owned());
             ready = ready.or(pod);
             ports.extend(
                 list_at(&slice, &["ports"]).iter().map(|it| text(it, &["name"]).to_owned()),
             );
         }
-        Leads { ready, ports }
+        EndpointSummary { ready, ports }
     }))
 }
 
@@ -190,7 +196,7 @@ fn ready_endpoint(slice: &Value) -> Option<&Value> {
 }
 
 /// Pods need not say where they listen, so a number is only doubted if all containers do say it, and no port of the Service fits.
-fn wrong_port(place: &Place<'_>, service: &Value, pod: &Value) -> Option<Finding> {
+fn wrong_port(place: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option<Finding> {
     let declared: Vec<&Value> =
         pod::containers(pod).flat_map(|it| list_at(it, &["ports"])).collect();
     let known =
@@ -231,7 +237,7 @@ fn wrong_port(place: &Place<'_>, service: &Value, pod: &Value) -> Option<Finding
 }
 
 /// How the workload is whose pods the selector would take.
-fn maker(place: &Place<'_>, selector: &LabelSelector) -> Option<Trouble> {
+fn maker(place: &NamespaceView<'_>, selector: &LabelSelector) -> Option<Trouble> {
     let templates = place.templates.get_or_init(|| {
         let kinds = workload::KINDS
             .into_iter()
@@ -251,7 +257,7 @@ fn maker(place: &Place<'_>, selector: &LabelSelector) -> Option<Trouble> {
 }
 
 /// No pod has these labels; what pods have under the same keys shows a slip of the pen.
-fn unmatched(place: &Place<'_>, selector: &LabelSelector) -> Finding {
+fn unmatched(place: &NamespaceView<'_>, selector: &LabelSelector) -> Finding {
     let mut offered = BTreeSet::new();
     for pod in place.pods().values().flatten().filter(|it| it.is_active()) {
         let own = selector.requirements().iter().filter_map(|it| {

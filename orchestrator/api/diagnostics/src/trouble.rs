@@ -27,7 +27,7 @@ pub enum Severity {
 
 /// An object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct About {
+pub struct ObjectRef {
     /// `Deployment`
     pub kind: String,
     /// Empty for what is of the whole cluster.
@@ -44,7 +44,7 @@ pub struct Trouble {
     /// Where it is listed.
     pub namespace: String,
     /// Of what.
-    pub about: About,
+    pub about: ObjectRef,
     /// How bad it is.
     pub severity: Severity,
     /// The first cause, in one word.
@@ -72,7 +72,7 @@ pub(crate) struct Finding {
     pub(crate) since: Option<Timestamp>,
 }
 
-impl About {
+impl ObjectRef {
     pub(crate) fn new(kind: &str, namespace: &str, name: &str) -> Self {
         Self { kind: word(kind), namespace: namespace.to_owned(), name: word(name) }
     }
@@ -84,7 +84,7 @@ impl About {
     }
 }
 
-impl std::fmt::Display for About {
+impl std::fmt::Display for ObjectRef {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "{} {}", self.kind, self.name)
     }
@@ -115,7 +115,7 @@ impl Finding {
     }
 
     /// The sentence that begins with `what`, and goes on with the cause.
-    pub(crate) fn told(self, about: &About, what: &str) -> Trouble {
+    pub(crate) fn told(self, about: &ObjectRef, what: &str) -> Trouble {
         let colon = if self.because.is_empty() { "" } else { ": " };
         let namespace = if about.namespace.is_empty() { SYSTEM } else { &about.namespace };
         Trouble {
@@ -137,7 +137,7 @@ impl Trouble {
     /// As the API serves it.
     #[must_use]
     pub fn to_object(&self) -> Value {
-        let About { kind, namespace, name } = &self.about;
+        let ObjectRef { kind, namespace, name } = &self.about;
         let mut object = json!({
             "apiVersion": "podium.dev/v1", "kind": "Trouble",
             "metadata": {"name": self.name, "namespace": self.namespace},

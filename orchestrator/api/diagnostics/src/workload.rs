@@ -7,11 +7,11 @@ use podium_types::time::time_of;
 use podium_types::{GroupResource, object};
 use serde_json::Value;
 
-use crate::glance::{Glance, changed, condition, holds, text};
-use crate::place::{Place, of};
-use crate::pod::{self, Ailment};
-use crate::trouble::{self, About, Finding, Severity, Trouble, quote};
-use crate::{Reason, refusal};
+use crate::namespace::{NamespaceView, of};
+use crate::pod::{self, PodProblem};
+use crate::summary::{ObjectSummary, changed, condition, holds, text};
+use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote};
+use crate::{Reason, rejected_pods};
 
 /// A pod that has failed and was replaced is told for so long; it may lie there for days.
 const FAILED_TOLD_SECONDS: i64 = 600;
@@ -27,10 +27,10 @@ pub(crate) const KINDS: [(&str, GroupResource); 7] = [
 ];
 
 /// Pods with one cause: the first of them, and how many they are.
-pub(crate) type Group = (Ailment, usize);
+pub(crate) type Group = (PodProblem, usize);
 
 /// Of all workloads and pods of a namespace. A pod is told of its workload, if it has one.
-pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
+pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let mut all = Vec::new();
     for (kind, resource) in &KINDS {
         for it in place.inquiry.glances(resource, Some(place.name)) {
@@ -58,7 +58,7 @@ pub(crate) fn all(place: &Place<'_>) -> Vec<Trouble> {
 }
 
 /// Of one, whose kind is in lower case. Empty if it is not there.
-pub(crate) fn one(place: &Place<'_>, kind: &str, name: &str) -> Vec<Trouble> {
+pub(crate) fn one(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
     if let Some((kind, resource)) = KINDS.into_iter().find(|it| it.0.eq_ignore_ascii_case(kind)) {
         return place.get(resource, name).map(|it| examine(place, kind, &it)).unwrap_or_default();
     }
@@ -71,8 +71,8 @@ pub(crate) fn one(place: &Place<'_>, kind: &str, name: &str) -> Vec<Trouble> {
 
 /// What is wrong with some pods, the worst first. Those that only start are left out where others are worse off.
 pub(crate) fn groups<'g>(
-    place: &Place<'_>,
-    pods: impl Iterator<Item = &'g Glance<'g>>,
+    place: &NamespaceView<'_>,
+    pods: impl Iterator<Item = &'g ObjectSummary<'g>>,
 ) -> Vec<Group> {
     let mut groups = BTreeMap::<Reason, Group>::new();
     for glance in pods.filter(|it| !it.is_calm()) {
@@ -97,7 +97,7 @@ pub(crate) fn groups<'g>(
 }
 
 /// At least one, the worst first.
-pub(crate) fn examine(place: &Place<'_>, kind: &str, object: &Value) -> Vec<Trouble> {
+pub(crate) fn examine(place: &NamespaceView<'_>, kind: &str, object: &Value) -> Vec<Trouble> {
     let about = place.about(kind, object::name(object));
     let found = match kind {
         "CronJob" => cron_job(place, &about, object),
@@ -115,7 +115,7 @@ fn settled(mut found: Vec<Trouble>) -> Vec<Trouble> {
 }
 
 /// Of an owner whose kind is not known here: its pods tell all.
-fn foreign(place: &Place<'_>, kind: &str, name: &str) -> Vec<Trouble> {
+fn foreign(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
     let (about, pods) = (place.about(kind, name), of(place.pods(), kind, name));
     let found = of_pods(place, &about, &pods.iter().collect::<Vec<_>>());
     if found.is_empty() {
@@ -125,7 +125,11 @@ fn foreign(place: &Place<'_>, kind: &str, name: &str) -> Vec<Trouble> {
     }
 }
 
-fn of_pods<'g>(place: &Place<'_>, about: &About, pods: &[&'g Glance<'g>]) -> Vec<Trouble> {
+fn of_pods<'g>(
+    place: &NamespaceView<'_>,
+    about: &ObjectRef,
+    pods: &[&'g ObjectSummary<'g>],
+) -> Vec<Trouble> {
     let told = |(([one, several], finding), affected): Group| {
         let what = match affected {
             1 => format!("1 pod of {about} {one}"),
@@ -136,15 +140,20 @@ fn of_pods<'g>(place: &Place<'_>, about: &About, pods: &[&'g Glance<'g>]) -> Vec
     groups(place, pods.iter().copied()).into_iter().map(told).collect()
 }
 
-fn refused(place: &Place<'_>, about: &About, owner: &Value, lacks: usize) -> Option<Trouble> {
-    let finding = refusal::of(place, owner)?;
+fn refused(
+    place: &NamespaceView<'_>,
+    about: &ObjectRef,
+    owner: &Value,
+    lacks: usize,
+) -> Option<Trouble> {
+    let finding = rejected_pods::of(place, owner)?;
     Some(Trouble {
         affected: lacks,
         ..finding.told(about, &format!("{about} cannot make its pods"))
     })
 }
 
-fn active(pods: &[Glance<'_>]) -> usize {
+fn active(pods: &[ObjectSummary<'_>]) -> usize {
     pods.iter().filter(|it| it.is_active()).count()
 }
 
@@ -153,7 +162,7 @@ fn number(value: &Value) -> usize {
 }
 
 /// Those whose pods are to run for good.
-fn lasting(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
+fn lasting(place: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<Trouble> {
     let wanted = match &*about.kind {
         "DaemonSet" => number(&object["status"]["desiredNumberScheduled"]),
         _ => number(&object["spec"]["replicas"]),
@@ -197,7 +206,7 @@ fn lasting(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
     if found.is_empty() { vec![about.fine(&has)] } else { found }
 }
 
-fn rollout(about: &About, object: &Value, wanted: usize) -> Option<Trouble> {
+fn rollout(about: &ObjectRef, object: &Value, wanted: usize) -> Option<Trouble> {
     let progress = condition(object, "Progressing");
     let argument = format!("deployment/{} -n {}", about.name, about.namespace);
     let finding = if object["spec"]["paused"] == true
@@ -229,7 +238,7 @@ fn rollout(about: &About, object: &Value, wanted: usize) -> Option<Trouble> {
 }
 
 /// A Job, told of itself or of its CronJob.
-fn job(place: &Place<'_>, about: &About, job: &Value) -> Vec<Trouble> {
+fn job(place: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble> {
     let pods = of(place.pods(), "Job", object::name(job));
     if holds(job, "Complete").or(holds(job, "SuccessCriteriaMet")).is_some() {
         return vec![about.fine("has done its work")];
@@ -275,12 +284,12 @@ fn job(place: &Place<'_>, about: &About, job: &Value) -> Vec<Trouble> {
 }
 
 /// It is as its newest Job is.
-fn cron_job(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
+fn cron_job(place: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<Trouble> {
     if object["spec"]["suspend"] == true {
         return vec![suspended(about)];
     }
     let last = time_of(&object["status"]["lastScheduleTime"]);
-    if let Some(finding) = refusal::of(place, object).filter(|it| it.since > last) {
+    if let Some(finding) = rejected_pods::of(place, object).filter(|it| it.since > last) {
         return vec![finding.told(about, &format!("{about} cannot make its Job"))];
     }
     match of(place.jobs(), "CronJob", &about.name).iter().max_by_key(|it| it.created()) {
@@ -289,7 +298,7 @@ fn cron_job(place: &Place<'_>, about: &About, object: &Value) -> Vec<Trouble> {
     }
 }
 
-fn suspended(about: &About) -> Trouble {
+fn suspended(about: &ObjectRef) -> Trouble {
     let finding =
         Finding::new(Reason::Paused, "it is suspended", "Set spec.suspend to false when it shall");
     finding.with(Severity::Waiting).told(about, &format!("{about} does not run"))

@@ -12,14 +12,16 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::authentication::tokens;
-use podium_api::callbacks::Https;
+use podium_api::host_traits::{IdSource as _, SystemClock, SystemIds};
 use podium_api::http::{Server, serve};
 use podium_api::pipeline::Config;
-use podium_api::seams::{Ids as _, SystemClock, SystemIds};
 use podium_api::streams::{Connection, ExecExit, ExecRequest, ExecSession, LogOptions, PodStreams};
+use podium_api::webhook_client::HttpsClient;
 use podium_api::{Pipeline, Status, bootstrap};
 use podium_store::disk::os::OsDisk;
-use podium_store::{Alone, Member, MemberId, Store, StoreHandle, TokioRuntime, TransactionId};
+use podium_store::{
+    Member, MemberId, NoTransport, Store, StoreHandle, TokioRuntime, TransactionId,
+};
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
@@ -113,7 +115,8 @@ fn run(request: &ExecRequest) -> std::io::Result<ExecSession> {
 async fn open_store(folder: PathBuf) -> Arc<dyn StoreHandle> {
     let me = MemberId(1);
     let disk = Arc::new(OsDisk::open(folder).expect("the store's folder"));
-    let store = Store::<TokioRuntime>::open(podium_store::Config::new(me), disk, Arc::new(Alone));
+    let store =
+        Store::<TokioRuntime>::open(podium_store::Config::new(me), disk, Arc::new(NoTransport));
     let store = store.await.expect("the store opens");
     if store.status().last_index == 0 {
         store
@@ -139,7 +142,7 @@ async fn main() {
     let folder = PathBuf::from(arguments.next().unwrap_or_else(|| ".podium/api".to_owned()));
 
     let store = open_store(folder.join("store")).await;
-    let https = Https::new(Arc::clone(&store));
+    let https = HttpsClient::new(Arc::clone(&store));
     https.reach_pods_by(Arc::new(LocalStreams));
     let pipeline = Pipeline::new(
         store,

@@ -1,17 +1,15 @@
 //! What stands between a request and the store, in two lists: stages that may change an object, then stages that may
-//! only refuse it. Behind each come those that users have [`Configured`]: policies and webhooks. All may wait for something.
+//! only refuse it. Behind each come those that users have [`DynamicPlugin`]: policies and webhooks. All may wait for something.
 //!
 //! Validation by the rules of a kind comes between the two lists; it belongs to `podium-types`.
 
 mod address_pools;
 mod certificates;
-mod claims;
-mod custom_rules;
-mod daemons_first;
-mod escalation;
+mod crd_validation;
 mod event_times;
 mod external_ips;
-mod families;
+mod ingress;
+mod ip_families;
 mod limit_range;
 pub mod matching;
 mod node_limits;
@@ -21,10 +19,12 @@ mod pod_network;
 pub mod pod_security;
 mod policies;
 mod priority;
+mod rbac_escalation;
 mod restore_hold;
-mod routes;
 mod runtime_class;
 mod service_account;
+mod startup_taint;
+mod storage_class;
 mod trust_bundles;
 mod version_gate;
 mod webhooks;
@@ -33,33 +33,34 @@ use std::sync::Arc;
 
 use podium_store::StoreHandle;
 
+use crate::host_traits::{Clock, IdSource};
 use crate::pipeline::{Config, Pipeline};
-use crate::seams::{Clock, Ids};
 
 pub use crate::pipeline::admission_chain::{
-    Admission, Configured, Mutating, Operation, Options, Review, Validating, Warnings, WebhookCalls,
+    AdmissionChain, AdmissionRequest, DynamicPlugin, MutatingPlugin, Operation, Options,
+    ValidatingPlugin, Warnings, WebhookMetrics,
 };
 pub use address_pools::AddressPools;
 pub use certificates::CertificateRequests;
-pub use claims::Claims;
-pub use custom_rules::CustomRules;
-pub use daemons_first::DaemonsFirst;
-pub use escalation::NoEscalation;
+pub use crd_validation::CrdValidationRules;
 pub use event_times::EventTimes;
 pub use external_ips::ExternalIps;
-pub use families::FamiliesStay;
+pub use ingress::IngressAdmission;
+pub use ip_families::IpFamilyProtection;
 pub use limit_range::LimitRanger;
 pub use node_limits::NodeLimits;
 pub use node_restriction::NodeRestriction;
 pub use pod_certificates::PodCertificates;
-pub use pod_network::PodNetworkFits;
+pub use pod_network::PodNetworkAdmission;
 pub use pod_security::PodSecurity;
-pub use policies::{Policies, WrittenPolicies};
+pub use policies::{Policies, PolicyValidator};
 pub use priority::Priority;
+pub use rbac_escalation::NoEscalation;
 pub use restore_hold::RestoreHold;
-pub use routes::Routes;
 pub use runtime_class::RuntimeClasses;
 pub use service_account::ServiceAccounts;
+pub use startup_taint::StartupTaint;
+pub use storage_class::StorageClassAdmission;
 pub use trust_bundles::TrustBundles;
 pub use version_gate::VersionGate;
 pub use webhooks::{WebhookConditions, Webhooks};
@@ -70,20 +71,20 @@ impl Pipeline {
     pub fn new(
         store: Arc<dyn StoreHandle>,
         clock: Arc<dyn Clock>,
-        ids: Arc<dyn Ids>,
+        ids: Arc<dyn IdSource>,
         config: Config,
     ) -> Self {
-        Self::from_parts(store, clock, ids, Admission::new(config.pod_security), config)
+        Self::from_parts(store, clock, ids, AdmissionChain::new(config.pod_security), config)
     }
 }
 
-impl Default for Admission {
+impl Default for AdmissionChain {
     fn default() -> Self {
         Self::new(pod_security::Level::default())
     }
 }
 
-impl Admission {
+impl AdmissionChain {
     /// The stages of a cluster in which pods have to keep to this level where their namespace says nothing.
     #[must_use]
     pub fn new(pods: pod_security::Level) -> Self {
@@ -93,31 +94,31 @@ impl Admission {
                 Arc::new(Priority),
                 Arc::new(RuntimeClasses),
                 Arc::new(LimitRanger),
-                Arc::new(Claims),
+                Arc::new(StorageClassAdmission),
                 Arc::new(EventTimes),
-                Arc::new(DaemonsFirst),
-                Arc::new(Routes),
+                Arc::new(StartupTaint),
+                Arc::new(IngressAdmission),
                 Arc::new(RestoreHold),
                 Arc::new(CertificateRequests),
             ],
             validating: vec![
                 Arc::new(VersionGate::default()),
-                Arc::new(CustomRules),
+                Arc::new(CrdValidationRules),
                 Arc::new(NodeRestriction),
                 Arc::new(NodeLimits::default()),
                 Arc::new(NoEscalation::default()),
                 Arc::new(Priority),
                 Arc::new(LimitRanger),
                 Arc::new(CertificateRequests),
-                Arc::new(Claims),
+                Arc::new(StorageClassAdmission),
                 Arc::new(TrustBundles),
                 Arc::new(AddressPools),
-                Arc::new(FamiliesStay),
-                Arc::new(PodNetworkFits),
+                Arc::new(IpFamilyProtection),
+                Arc::new(PodNetworkAdmission),
                 Arc::new(ExternalIps),
                 Arc::new(PodCertificates),
                 Arc::new(WebhookConditions),
-                Arc::new(WrittenPolicies),
+                Arc::new(PolicyValidator),
                 Arc::new(PodSecurity::new(pods)),
             ],
             configured: vec![Arc::new(Policies::default()), Arc::new(Webhooks::default())],
@@ -128,7 +129,7 @@ impl Admission {
 /// For tests of stages that do not ask it anything.
 #[cfg(test)]
 fn idle_pipeline() -> Pipeline {
-    use crate::seams::{SystemClock, SystemIds};
+    use crate::host_traits::{SystemClock, SystemIds};
     let store = Arc::new(podium_store::EphemeralStore::default());
     let config = Config::default();
     Pipeline::new(store, Arc::new(SystemClock::default()), Arc::new(SystemIds), config)

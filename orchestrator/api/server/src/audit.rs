@@ -13,13 +13,13 @@
 //!
 //! Deliberately elsewhere: what a path asks for (`request_info`), and following an answer to its end (`http::audited`).
 
+pub(crate) mod annotations;
+mod context;
 mod delivery;
 pub mod files;
-pub(crate) mod notes;
 mod objects;
 mod policy;
 mod queue;
-mod witness;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -33,15 +33,15 @@ use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::callbacks::Callee;
+use crate::decode_cache::DecodeCache;
 use crate::environment::Environment;
-use crate::memory::Memory;
-use crate::request_info::Asked;
+use crate::request_info::RequestInfo;
+use crate::webhook_client::WebhookTarget;
 
 use policy::Policy;
 use queue::{Queue, Sink};
 
-pub(crate) use witness::{Origin, Witness};
+pub(crate) use context::{AuditContext, Origin};
 
 /// Of strangers' requests one in this time is written down: days of that fit the files that are kept by default.
 const STRANGER_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,25 +54,25 @@ pub(crate) struct Auditor {
     /// Where sinks are served: not on the strangers' thread.
     home: Handle,
     key: String,
-    setup: Memory<Option<Arc<Setup>>>,
+    setup: DecodeCache<Option<Arc<AuditConfig>>>,
     folder: OnceLock<PathBuf>,
     /// By [`Sink::place`].
     queues: [Mutex<Queue>; 3],
     /// How many of them are being emptied.
     busy: watch::Sender<usize>,
     closed: watch::Sender<bool>,
-    strangers: Mutex<Strangers>,
+    strangers: Mutex<UnauthenticatedBudget>,
 }
 
 /// What an AuditLog says.
-struct Setup {
+struct AuditConfig {
     policy: Policy,
     sinks: Vec<Arc<Sink>>,
 }
 
 /// How much has been written of those who have proven nothing.
 #[derive(Default)]
-struct Strangers {
+struct UnauthenticatedBudget {
     /// Until when, by the monotonic clock, their allowance is spent.
     spent_until: Duration,
     left_out: u64,
@@ -84,7 +84,7 @@ impl Auditor {
             environment,
             home,
             key: ObjectKey::new(resources::AUDIT_LOGS, "", CLUSTER).storage_key(),
-            setup: Memory::default(),
+            setup: DecodeCache::default(),
             folder: OnceLock::new(),
             queues: Default::default(),
             busy: watch::Sender::new(0),
@@ -103,8 +103,8 @@ impl Auditor {
     pub(crate) fn witness(
         self: &Arc<Self>,
         origin: &Origin<'_>,
-        asked: &Asked,
-    ) -> Option<Box<Witness>> {
+        asked: &RequestInfo,
+    ) -> Option<Box<AuditContext>> {
         let setup = self.setup()?;
         let verdict = setup.policy.verdict(origin.user, asked)?;
         let left_out = match origin.is_stranger() {
@@ -114,19 +114,20 @@ impl Auditor {
             }
             false => 0,
         };
-        let witness = Witness::begin((Arc::clone(self), setup), origin, asked, verdict, left_out);
+        let witness =
+            AuditContext::begin((Arc::clone(self), setup), origin, asked, verdict, left_out);
         Some(Box::new(witness))
     }
 
-    fn setup(&self) -> Option<Arc<Setup>> {
+    fn setup(&self) -> Option<Arc<AuditConfig>> {
         let state = self.environment.store.local();
         let record = state.get(&self.key)?;
-        let read = || Setup::read(&record.value).map(Arc::new);
+        let read = || AuditConfig::read(&record.value).map(Arc::new);
         Option::clone(&self.setup.recall(&self.key, || std::iter::once(record), |_| read()))
     }
 }
 
-impl Setup {
+impl AuditConfig {
     fn read(record: &[u8]) -> Option<Self> {
         let object: Value = serde_json::from_slice(record).ok()?;
         let spec = &object["spec"];
@@ -136,16 +137,17 @@ impl Setup {
         let file = spec.get("file").map(|file| {
             let number = |field| i64_at(file, &[field]).unwrap_or(1).unsigned_abs();
             let file_bytes = number("maxSize").saturating_mul(1024 * 1024);
-            Sink::File(files::Room { file_bytes, backups: number("maxBackups") })
+            Sink::File(files::RetentionLimits { file_bytes, backups: number("maxBackups") })
         });
-        let webhook = spec.get("webhook").map(|it| Sink::Webhook(Callee::of(&it["clientConfig"])));
+        let webhook =
+            spec.get("webhook").map(|it| Sink::Webhook(WebhookTarget::of(&it["clientConfig"])));
         let log = bool_at(spec, &["machineLog"]).then_some(Sink::MachineLog);
         let sinks = [file, webhook, log].into_iter().flatten().map(Arc::new).collect();
         Some(Self { policy, sinks })
     }
 }
 
-impl Strangers {
+impl UnauthenticatedBudget {
     /// If one more may be written down: how many were left out before it.
     fn let_in(&mut self, now: Duration) -> Option<u64> {
         let spent_until = self.spent_until.max(now).saturating_add(STRANGER_INTERVAL);
@@ -164,7 +166,7 @@ mod tests {
 
     #[test]
     fn few_requests_of_strangers_are_written_down_and_the_rest_is_counted() {
-        let (mut strangers, begin) = (Strangers::default(), Duration::from_secs(5000));
+        let (mut strangers, begin) = (UnauthenticatedBudget::default(), Duration::from_secs(5000));
         let written = (0..1000).filter_map(|_| strangers.let_in(begin)).count();
         assert_eq!(written, 200);
         let later = begin + STRANGER_INTERVAL;

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::authentication::User;
 
-pub use rules::ClusterRules;
+pub use rules::ClusterAuthorizer;
 pub(crate) use rules::may_everything;
 
 /// What is asked.

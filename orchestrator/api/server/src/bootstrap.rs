@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use podium_types::kind::resources;
 use podium_types::kinds::core::endpoints;
-use podium_types::kinds::flowcontrol::standard;
+use podium_types::kinds::flowcontrol::builtin;
 use podium_types::kinds::networking::service_cidr;
 use podium_types::kinds::scheduling::priority_class::SYSTEM;
 use podium_types::{ObjectKey, Step, namespace};
@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 
 use crate::authentication::User;
 use crate::authorization::rbac::defaults;
-use crate::calls;
 use crate::pipeline::{Pipeline, Target, WriteOptions};
 use crate::status::Status;
+use crate::step_executor;
 
 const SERVICE: &str = "kubernetes";
 /// A binding to another role has to go before there is the right one; what somebody else changes meanwhile is looked at once more.
@@ -81,7 +81,7 @@ async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
         if steps.is_empty() {
             return Ok(());
         }
-        for made in calls::make_all(pipeline, &user(), steps).await {
+        for made in step_executor::make_all(pipeline, &user(), steps).await {
             match made {
                 Ok(_) => {}
                 // Somebody else was faster.
@@ -98,10 +98,10 @@ async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
 async fn ensure_flows(pipeline: &Pipeline) {
     let state = pipeline.store().local();
     let missing =
-        standard::objects().into_iter().filter(|(key, _)| state.get(&key.storage_key()).is_none());
+        builtin::objects().into_iter().filter(|(key, _)| state.get(&key.storage_key()).is_none());
     let steps =
         missing.map(|(key, object)| Step::Create { resource: key.resource, object }).collect();
-    for made in calls::make_all(pipeline, &user(), steps).await {
+    for made in step_executor::make_all(pipeline, &user(), steps).await {
         if let Some(status) = made.err().filter(|status| status.reason != "AlreadyExists") {
             tracing::warn!("a flow schema or its level is missing: {}", status.message);
         }

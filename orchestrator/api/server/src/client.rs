@@ -1,8 +1,8 @@
 //! The API as the parts of this node use it: they read and write objects as the node's user, wherever the API is.
 //!
-//! On a voter that is the pipeline of this process ([`Voter`]). The parts (enrolment, status, events, registration) do not know.
+//! On a voter that is the pipeline of this process ([`LocalClient`]). The parts (enrolment, status, events, registration) do not know.
 
-mod enrolment;
+mod join;
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use podium_types::{ObjectKey, Step};
 use serde_json::Value;
 
 use crate::authentication::User;
-use crate::calls;
 use crate::pipeline::{Pipeline, ReadOptions};
 use crate::status::Status;
+use crate::step_executor;
 
-pub use enrolment::{Enrolment, EnrolmentError};
+pub use join::{EnrolmentError, JoinRequest};
 
 /// Shared by the parts.
 pub type SharedClient = Arc<dyn Client>;
@@ -23,19 +23,19 @@ pub type SharedClient = Arc<dyn Client>;
 /// See the module.
 pub trait Client: Send + Sync {
     /// The object as it is now, with its `metadata.resourceVersion`; `None` if there is none.
-    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, Refusal>>;
+    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, ApiError>>;
 
     /// Makes one call and returns the revision by which it is done.
-    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>>;
+    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>>;
 
     /// The answer to a TokenRequest for this ServiceAccount.
     fn token<'a>(
         &'a self,
         account: &'a ObjectKey,
         request: Value,
-    ) -> BoxFuture<'a, Result<Value, Refusal>>;
+    ) -> BoxFuture<'a, Result<Value, ApiError>>;
 
-    /// What a voter finds of [`crate::share::lenders`] for this node. None if no voter says; and on a voter, which has looked itself.
+    /// What a voter finds of [`crate::node_watch::lenders`] for this node. None if no voter says; and on a voter, which has looked itself.
     fn lenders<'a>(&'a self, _image: &'a str) -> BoxFuture<'a, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -44,7 +44,7 @@ pub trait Client: Send + Sync {
 /// Why the API did not do it: the part of a [`Status`] that a program or a log needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Refusal {
+pub struct ApiError {
     /// The HTTP status.
     pub code: u16,
     /// `NotFound`, `Conflict`, ….
@@ -53,7 +53,7 @@ pub struct Refusal {
     pub message: String,
 }
 
-impl Refusal {
+impl ApiError {
     /// Whether this is the reason.
     #[must_use]
     pub fn is(&self, reason: &str) -> bool {
@@ -67,19 +67,19 @@ impl Refusal {
     }
 }
 
-impl From<Status> for Refusal {
+impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
         Self { code: status.code, reason: status.reason.to_owned(), message: status.message }
     }
 }
 
 /// The client of a node that has the API in its own process.
-pub struct Voter {
+pub struct LocalClient {
     pipeline: Pipeline,
     user: User,
 }
 
-impl Voter {
+impl LocalClient {
     /// For the parts of the node of this name.
     #[must_use]
     pub fn new(pipeline: Pipeline, node: &str) -> Self {
@@ -87,8 +87,8 @@ impl Voter {
     }
 }
 
-impl Client for Voter {
-    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, Refusal>> {
+impl Client for LocalClient {
+    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, ApiError>> {
         Box::pin(async move {
             let target = self.pipeline.target(key)?;
             match self.pipeline.get(&self.user, &target, &ReadOptions::default()).await {
@@ -99,17 +99,17 @@ impl Client for Voter {
         })
     }
 
-    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>> {
-        Box::pin(async move { Ok(calls::make(&self.pipeline, &self.user, step).await?) })
+    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move { Ok(step_executor::make(&self.pipeline, &self.user, step).await?) })
     }
 
     fn token<'a>(
         &'a self,
         account: &'a ObjectKey,
         request: Value,
-    ) -> BoxFuture<'a, Result<Value, Refusal>> {
-        Box::pin(
-            async move { Ok(calls::token(&self.pipeline, &self.user, account, request).await?) },
-        )
+    ) -> BoxFuture<'a, Result<Value, ApiError>> {
+        Box::pin(async move {
+            Ok(step_executor::token(&self.pipeline, &self.user, account, request).await?)
+        })
     }
 }

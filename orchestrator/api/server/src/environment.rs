@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use podium_store::StoreHandle;
 
-use crate::callbacks::Callbacks;
-use crate::seams::Clock;
+use crate::host_traits::Clock;
+use crate::webhook_client::WebhookClient;
 
 pub(crate) struct Environment {
     pub(crate) store: Arc<dyn StoreHandle>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) callbacks: Arc<dyn Callbacks>,
+    pub(crate) callbacks: Arc<dyn WebhookClient>,
 }

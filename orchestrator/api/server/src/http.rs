@@ -14,26 +14,26 @@
 //! Between route and answer, requests take `turns`. What each has `asked` for is read once; it is `audited` and `metered` from outside. Before all of it stands `browser`, with the web page.
 
 mod aggregation;
-mod audited;
+mod audit_filter;
 mod browser;
 mod certificates;
 mod connection;
-mod forms;
+mod content;
+mod diagnostics;
 #[doc(hidden)]
 pub mod fuzz;
 mod impersonation;
-mod metered;
-mod metrics;
-mod pages;
-mod quiet;
-mod receive;
-mod reply;
+mod non_resource;
+mod priority_and_fairness;
+mod request_body;
+mod request_metrics;
 mod resource;
+mod resource_metrics;
+mod response;
 mod route;
 mod streams;
-mod troubles;
-mod turns;
-mod watching;
+mod watch_memory;
+mod watch_stream;
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -48,40 +48,40 @@ use tokio::sync::watch;
 
 use crate::audit::Auditor;
 use crate::authentication::User;
-use crate::authentication::certificate_signer::Certifier;
-use crate::authentication::oidc::Providers;
+use crate::authentication::certificate_signer::ClientCertSigner;
+use crate::authentication::oidc::OidcProviders;
 use crate::authentication::person::{PEOPLE, is_on_record};
 use crate::authorization::Subject;
 use crate::machines::MachineStreams;
 use crate::pipeline::Pipeline;
 use crate::query::Query;
 use crate::registry::Resources;
-use crate::request_info::{self, Asked, Reader};
+use crate::request_info::{self, RequestInfo, ServedBy};
 use crate::status::Status;
 use crate::streams::PodStreams;
 
-use connection::clients::{Clients, Memory};
-use forms::{compress, negotiate};
-use metered::Meter;
-use pages::{discovery, health, openapi, openid, prometheus, recovery, rotation};
+use connection::clients::{Clients, MemoryPermit};
+use content::{compress, negotiate};
+use non_resource::{discovery, health, openapi, openid, prometheus, recovery, rotation};
+use priority_and_fairness::FlowController;
+use request_metrics::RequestMetrics;
 use route::Route;
 use streams::websocket;
-use turns::Turns;
 
 pub use aggregation::{Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy};
-pub use connection::limits::{Allowance, Limits, Seating};
+pub use connection::limits::{ClientLimits, Limits, SeatLimits};
 pub use connection::listen::{ServeError, TlsParts, serve, tls_config, tls_config_on_record};
-pub use pages::backups::{BackupAnswer, BackupRequest, Backups};
-pub use pages::health::{GIT_VERSION, version};
-pub use pages::prometheus::MoreMetrics;
-pub use pages::recovery::Recovery;
-pub use pages::rotation::{Rotation, RotationOrder};
-pub use reply::Reply;
+pub use non_resource::backups::{BackupRequest, BackupResponse, Backups};
+pub use non_resource::health::{GIT_VERSION, version};
+pub use non_resource::prometheus::ExtraMetrics;
+pub use non_resource::recovery::Recovery;
+pub use non_resource::rotation::{Rotation, RotationRequest};
+pub use response::Reply;
 
 /// Everything that answers requests. Shared by all connections.
 pub struct Server {
     pipeline: Pipeline,
-    providers: Arc<Providers>,
+    providers: Arc<OidcProviders>,
     auditor: Arc<Auditor>,
     streams: Arc<dyn PodStreams>,
     /// A path that the surroundings answer, to anybody.
@@ -90,18 +90,18 @@ pub struct Server {
     rotation: OnceLock<Arc<dyn Rotation>>,
     backups: OnceLock<Arc<dyn Backups>>,
     machines: OnceLock<Arc<dyn MachineStreams>>,
-    certifier: OnceLock<Arc<dyn Certifier>>,
+    certifier: OnceLock<Arc<dyn ClientCertSigner>>,
     aggregator: OnceLock<Arc<Aggregator>>,
-    more_metrics: OnceLock<Arc<dyn MoreMetrics>>,
-    meter: Arc<Meter>,
+    more_metrics: OnceLock<Arc<dyn ExtraMetrics>>,
+    meter: Arc<RequestMetrics>,
     clients: Clients,
-    turns: Turns,
+    turns: FlowController,
     /// Turns true when streams are to end.
     closing: watch::Sender<bool>,
 }
 
 /// What a value of a query parameter is answered with.
-pub type Answer = dyn Fn(&str) -> Option<serde_json::Value> + Send + Sync;
+pub type QueryHandler = dyn Fn(&str) -> Option<serde_json::Value> + Send + Sync;
 
 /// A path that is none of the API's and that everybody may GET: what proves this server to a client that cannot trust it yet.
 pub struct OpenPath {
@@ -110,19 +110,19 @@ pub struct OpenPath {
     /// The query parameter that it takes.
     pub parameter: &'static str,
     /// The answer to the parameter's value; `None` if the value makes no sense.
-    pub answer: Box<Answer>,
+    pub answer: Box<QueryHandler>,
 }
 
 /// One request, apart from its body.
-struct Context<'a> {
+struct RequestContext<'a> {
     user: &'a User,
     method: &'a Method,
     path: &'a str,
     query: Query,
-    asked: &'a Asked,
+    asked: &'a RequestInfo,
     headers: &'a HeaderMap,
     /// Where its body goes.
-    memory: &'a Memory,
+    memory: &'a MemoryPermit,
     /// What was served when it came.
     resources: &'a Resources,
 }
@@ -156,7 +156,8 @@ impl Server {
         let clients = Clients::new(limits);
         let closing = watch::Sender::new(false);
         let issuer = pipeline.config().issuer.clone();
-        let providers = Arc::new(Providers::new(pipeline.environment(), issuer, Handle::current()));
+        let providers =
+            Arc::new(OidcProviders::new(pipeline.environment(), issuer, Handle::current()));
         Arc::new(Self {
             auditor: Auditor::new(pipeline.environment(), Handle::current()),
             pipeline: pipeline.with_providers(Arc::clone(&providers)),
@@ -172,7 +173,7 @@ impl Server {
             more_metrics: OnceLock::new(),
             meter: Arc::default(),
             clients,
-            turns: Turns::new(limits.seating),
+            turns: FlowController::new(limits.seating),
             closing,
         })
     }
@@ -207,7 +208,7 @@ impl Server {
     }
 
     /// Gives people certificates from now on. Said once.
-    pub fn certify_by(&self, certifier: Arc<dyn Certifier>) {
+    pub fn certify_by(&self, certifier: Arc<dyn ClientCertSigner>) {
         // A second word would be no other.
         let _ = self.certifier.set(certifier);
     }
@@ -219,7 +220,7 @@ impl Server {
     }
 
     /// Has more to say at `/metrics` from now on, and leaves the spans of requests there while they are wanted. Said once.
-    pub fn observe_by(&self, more: Arc<dyn MoreMetrics>, spans: Arc<Spans>) {
+    pub fn observe_by(&self, more: Arc<dyn ExtraMetrics>, spans: Arc<Spans>) {
         // A second word would be no other.
         let _ = (self.more_metrics.set(more), self.meter.spans.set(spans));
     }
@@ -242,30 +243,30 @@ impl Server {
     }
 
     /// What a request asks for.
-    fn asked<Content>(&self, request: &Request<Content>) -> Asked {
+    fn asked<Content>(&self, request: &Request<Content>) -> RequestInfo {
         let server = self.aggregator.get().and_then(|it| it.server_of(request.uri().path()));
-        let reader = if server.is_some() { Reader::Another } else { Reader::This };
-        Asked::of(request.method(), request.uri(), reader)
+        let reader = if server.is_some() { ServedBy::Another } else { ServedBy::This };
+        RequestInfo::of(request.method(), request.uri(), reader)
     }
 
     /// Answers one request of a user. Never fails: what goes wrong is an answer too.
     async fn handle(
         &self,
         request: Request<Incoming>,
-        asked: &Asked,
+        asked: &RequestInfo,
         user: &User,
-        memory: &Memory,
+        memory: &MemoryPermit,
     ) -> Reply {
         if user.is_in(PEOPLE) && !is_on_record(user, &self.pipeline.store().local()) {
-            return reply::status(&Status::unauthorized());
+            return response::status(&Status::unauthorized());
         }
         let user = match impersonation::user_of(&self.pipeline, request.headers(), user).await {
             Ok(user) => user,
-            Err(status) => return reply::status(&status),
+            Err(status) => return response::status(&status),
         };
         let (parts, incoming) = request.into_parts();
         let (resources, route) = self.route(&user, parts.uri.path()).await;
-        let context = Context {
+        let context = RequestContext {
             user: &user,
             method: &parts.method,
             path: parts.uri.path(),
@@ -280,8 +281,8 @@ impl Server {
         }
         let turn = self.turns.of(&context, &route, &self.pipeline.store().local());
         if let Err(status) = turn.begin().await {
-            receive::discard(incoming, &user, self.clients.limits.refused_body).await;
-            return turn.end(reply::status(&status));
+            request_body::discard(incoming, &user, self.clients.limits.refused_body).await;
+            return turn.end(response::status(&status));
         }
         let reply = turn.work(pin!(self.answer(&context, &route, &parts, incoming))).await;
         turn.end(reply)
@@ -290,14 +291,14 @@ impl Server {
     /// Answers a request whose turn it is.
     async fn answer(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         route: &Route,
         parts: &Parts,
         incoming: Incoming,
     ) -> Reply {
         let memory = context.memory;
         let answer = match route {
-            _ if context.asked.reader == Reader::Another
+            _ if context.asked.reader == ServedBy::Another
                 && let Some(aggregator) = self.aggregator.get()
                 && let Some(server) = aggregator.server_of(context.path) =>
             {
@@ -326,7 +327,7 @@ impl Server {
                 let answer = answer.map(|reply| compress::fit(reply, &parts.headers, memory));
                 let watches = parts.method == Method::GET && context.query.flag("watch");
                 match watches && websocket::is_asked(&parts.headers) {
-                    true => answer.and_then(|reply| watching::by_socket(reply, parts.clone())),
+                    true => answer.and_then(|reply| watch_stream::by_socket(reply, parts.clone())),
                     false => answer,
                 }
             }
@@ -341,9 +342,9 @@ impl Server {
                 answer.map(|reply| compress::fit(reply, &parts.headers, memory))
             }
         };
-        let refusal = |status| reply::refusal(&status, negotiate::encoding(&parts.headers));
+        let refusal = |status| response::refusal(&status, negotiate::encoding(&parts.headers));
         let mut reply = answer.unwrap_or_else(refusal);
-        reply::warn(&mut reply, route.warnings());
+        response::warn(&mut reply, route.warnings());
         reply
     }
 
@@ -368,7 +369,11 @@ impl Server {
     }
 
     /// What is not a resource.
-    async fn handle_path(&self, context: &Context<'_>, route: &Route) -> Result<Reply, Status> {
+    async fn handle_path(
+        &self,
+        context: &RequestContext<'_>,
+        route: &Route,
+    ) -> Result<Reply, Status> {
         let verb = request_info::on_path(context.method);
         self.pipeline.authorize(context.user, &verb, Subject::Path(context.path)).await?;
         if verb != "get" && !matches!(route, Route::Nowhere | Route::NoResource) {
@@ -381,11 +386,11 @@ impl Server {
                 discovery::answer(route, context, &remote())
             }
             Route::OpenApi => Ok(openapi::index(context.resources, &remote())),
-            Route::OlderOpenApi => openapi::older::document(context),
+            Route::OlderOpenApi => openapi::v2::document(context),
             Route::OpenApiDocument { group, version } => openapi::document(group, version, context),
             Route::Issuer => Ok(openid::configuration(&self.pipeline)),
             Route::TokenKeys => Ok(openid::keys(&self.pipeline)),
-            Route::Version => Ok(reply::json(&version())),
+            Route::Version => Ok(response::json(&version())),
             Route::Health(name) => Ok(health::answer(self, name, &context.query)),
             Route::Metrics => prometheus::answer(self).await,
             Route::NoResource => Err(Status::no_such_resource()),
@@ -393,20 +398,20 @@ impl Server {
                 Some(recovery) if recovery.path() == context.path => {
                     recovery::answer(&**recovery, context).await
                 }
-                Some(_) | None => Ok(reply::nowhere()),
+                Some(_) | None => Ok(response::nowhere()),
             },
         }
     }
 }
 
-fn answer_open(open: &OpenPath, context: &Context<'_>) -> Reply {
+fn answer_open(open: &OpenPath, context: &RequestContext<'_>) -> Reply {
     if context.method != Method::GET {
-        return reply::status(&Status::method_not_allowed_on_path());
+        return response::status(&Status::method_not_allowed_on_path());
     }
     let given = context.query.get(open.parameter).unwrap_or_default();
     match (open.answer)(given) {
-        Some(answer) => reply::json(&answer),
-        None => reply::status(&Status::bad_request(format!(
+        Some(answer) => response::json(&answer),
+        None => response::status(&Status::bad_request(format!(
             "the parameter {} is missing or malformed",
             open.parameter
         ))),

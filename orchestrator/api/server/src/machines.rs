@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use podium_types::OsImage;
-use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -36,14 +36,14 @@ pub trait MachineStreams: Send + Sync {
     fn usage<'a>(
         &'a self,
         machine: &'a str,
-        depth: Depth,
+        depth: StatsDetail,
     ) -> BoxFuture<'a, Result<Summary, Status>>;
 
     /// One of a machine's pages for Prometheus.
     fn metrics<'a>(
         &'a self,
         machine: &'a str,
-        _page: MetricsPage,
+        _page: MetricsEndpoint,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
         Box::pin(async move { Err(Status::nothing_there(format!("{machine} has no metrics"))) })
     }
@@ -74,12 +74,16 @@ pub trait MachineStreams: Send + Sync {
     }
 
     /// `machines/<name>/config` and `reset`. 400 with the machine's reason for what it does not do.
-    fn order<'a>(&'a self, machine: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>>;
+    fn order<'a>(
+        &'a self,
+        machine: &'a str,
+        order: MachineCommand,
+    ) -> BoxFuture<'a, Result<Value, Status>>;
 }
 
 /// Whose names the metrics of a machine have. The order of variants is a format between machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MetricsPage {
+pub enum MetricsEndpoint {
     /// `metrics`: kubelet's.
     Agent,
     /// `metrics/cadvisor`: cAdvisor's.
@@ -96,7 +100,7 @@ pub enum MetricsPage {
 
 /// What an administrator wants of a machine. The order of variants and fields is a format between machines.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum MachineCommand {
     /// Its config with all secrets, and what it does not reach by it.
     ShowConfig,
     /// To run with another config for a while. The answer has the fields that differ.
@@ -110,7 +114,7 @@ pub enum Order {
     },
     /// To keep the config that it tries.
     KeepConfig {
-        /// Which, as the answer to [`Order::TryConfig`] has called it.
+        /// Which, as the answer to [`MachineCommand::TryConfig`] has called it.
         digest: String,
     },
     /// To forget something, and to reboot.
@@ -129,7 +133,7 @@ pub enum Order {
     ShowDrops,
 }
 
-impl std::fmt::Debug for Order {
+impl std::fmt::Debug for MachineCommand {
     /// Without the config, which has secrets.
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {

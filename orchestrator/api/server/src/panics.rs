@@ -1,7 +1,7 @@
 //! Panic containment in the API server: the 500 response, the tasks of upgraded connections, and the process's metrics.
 
-use podium_telemetry::Page;
-use podium_types::containment::{self, Panic, contain_future};
+use podium_telemetry::Exposition;
+use podium_types::panic_containment::{self, Panic, contain_future};
 
 use crate::status::Status;
 
@@ -22,8 +22,8 @@ pub(crate) fn spawn(task: impl Future<Output: Send + 'static> + Send + 'static) 
 }
 
 /// Writes the metrics of all boundaries in this process.
-pub fn write_metrics(page: &mut Page) {
-    let mut counts = containment::counts();
+pub fn write_metrics(page: &mut Exposition) {
+    let mut counts = panic_containment::counts();
     counts.entry(COMPONENT).or_default();
     page.counter("podium_panics_total", "Panics that were limited to one request or object.");
     for (component, count) in counts {
@@ -33,5 +33,5 @@ pub fn write_metrics(page: &mut Page) {
         "podium_quarantined_objects",
         "Objects whose reconciliation is suspended after a panic.",
     );
-    page.count(&[], containment::quarantined() as u64);
+    page.count(&[], panic_containment::quarantined() as u64);
 }

@@ -4,12 +4,12 @@
 //! fields of an object is told here too ([`Managers`]), as it decides what may be applied.
 
 mod apply;
-pub(crate) mod brief;
+pub(crate) mod bounded_json_patch;
+pub(crate) mod compact_managers;
 mod compare;
-mod fields;
+mod field_set;
 mod managers;
 mod merge;
-pub(crate) mod steps;
 mod strategic;
 
 use std::fmt;
@@ -17,10 +17,10 @@ use std::fmt;
 use podium_types::Kind;
 use serde_json::Value;
 
-pub use apply::{Conflict, Saying, apply, owner_of_new};
-pub use brief::managers_of;
-pub use fields::Fields;
-pub use managers::{Author, Managers};
+pub use apply::{ApplyRequest, Conflict, apply, owner_of_new};
+pub use compact_managers::managers_of;
+pub use field_set::FieldSet;
+pub use managers::{FieldManager, Managers};
 pub use strategic::apply as apply_strategic;
 
 pub(crate) use compare::differ;
@@ -98,8 +98,12 @@ impl Patch {
     /// [`PatchError::Unfit`], and [`PatchError::Malformed`] for directives that there are not.
     pub fn apply(&self, kind: &Kind, object: &Value) -> Result<Value, PatchError> {
         let patched = match self {
-            Self::Json(patch) => steps::apply(object, patch.clone(), steps::FailedTest::IsAnError)
-                .map_err(|why| PatchError::Unfit(format!("the patch {why}")))?,
+            Self::Json(patch) => bounded_json_patch::apply(
+                object,
+                patch.clone(),
+                bounded_json_patch::FailedTest::IsAnError,
+            )
+            .map_err(|why| PatchError::Unfit(format!("the patch {why}")))?,
             Self::Merge(patch) => {
                 let mut patched = object.clone();
                 json_patch::merge(&mut patched, patch);

@@ -10,38 +10,38 @@
 //! namespace, the addresses it takes), so two servers that decide at the same time cannot both be right. A decision
 //! whose guard fails is made again on a newer view.
 //!
-//! No I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`Ids`] are handed in.
+//! No I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`IdSource`] are handed in.
 
 pub(crate) mod admission_chain;
 mod admit;
 mod allocation;
 mod apply;
 mod bind;
-mod charge;
 mod cluster_ips;
-mod continuation;
+mod continue_token;
 mod create;
-mod custom;
+mod custom_resources;
 pub(crate) mod decode;
 mod delete;
+mod diagnostics;
 mod evict;
-mod families;
-pub mod joining;
+mod ip_families;
+pub mod join;
 mod lease;
-mod managed;
+mod managed_fields;
 mod node_ports;
 mod options;
-pub(crate) mod pod_ranges;
+pub(crate) mod pod_cidrs;
 mod read;
+mod resource_quota;
 pub(crate) mod review;
-mod room;
 pub(crate) mod scale;
-mod served;
+mod served_object;
 mod signers;
 mod splice;
+mod store_capacity;
 mod store_quota;
 mod token;
-mod troubles;
 mod update;
 mod version_skew;
 mod watch;
@@ -51,38 +51,39 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use futures::future::{Either, select};
-use podium_cel::expressions::{Expressions, NoExpressions};
+use podium_cel::expressions::{CelEngine, NoCelEngine};
 use podium_store::{Guard, Outcome, StoreHandle, Transaction, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::resource::{Action, Subresource};
 use podium_types::{GroupResource, Kind, Now, ObjectKey, Resource};
 
-use crate::audit::notes::note;
+use crate::audit::annotations::note;
 use crate::authentication::User;
-use crate::authentication::oidc::Providers;
+use crate::authentication::oidc::OidcProviders;
 use crate::authentication::tokens::{self, KeyRing};
-use crate::authorization::{Attributes, Authorizer, ClusterRules, Decision, Subject};
-use crate::bugs::Bugs;
-use crate::callbacks::{Callbacks, NoCallbacks};
+use crate::authorization::{Attributes, Authorizer, ClusterAuthorizer, Decision, Subject};
 use crate::environment::Environment;
-use crate::pipeline::admission_chain::{Admission, Level, WebhookCalls};
+use crate::host_traits::{Clock, HeartbeatSource, IdSource, LeaderMonitor};
+use crate::pipeline::admission_chain::{AdmissionChain, Level, WebhookMetrics};
+use crate::planted_bugs::Bugs;
 use crate::registry::{Registry, Resources};
-use crate::seams::{Beats, Clock, Ids, Leaders};
 use crate::status::Status;
+use crate::webhook_client::{NoWebhookClient, WebhookClient};
 
-use charge::Turns;
-use room::Alarm;
-use write::Write;
+use resource_quota::QuotaLocks;
+use store_capacity::CapacityAlarm;
+use write::PendingWrite;
 
 pub use decode::Input;
-pub use delete::Deleted;
+pub use delete::DeleteResult;
 pub use options::{
-    DeleteOptions, FieldValidation, ListOptions, Match, ReadOptions, WatchOptions, WriteOptions,
+    DeleteOptions, FieldValidation, ListOptions, ReadOptions, ResourceVersionMatch, WatchOptions,
+    WriteOptions,
 };
-pub use pod_ranges::PodRange;
+pub use pod_cidrs::PodRange;
 pub use podium_types::cidr::{Cidr, CidrError};
 pub use read::Listing;
-pub use served::Served;
+pub use served_object::ServedObject;
 pub use watch::{WatchEvent, WatchKind, Watcher};
 
 /// How often a write is decided again because somebody else was faster. More than any honest contention needs.
@@ -190,7 +191,7 @@ impl<'a> Target<'a> {
 
 /// What a write has made.
 #[derive(Debug, Clone)]
-pub struct Written {
+pub struct WriteResult {
     /// The object as served, with its resourceVersion.
     pub object: serde_json::Value,
     /// The revision of the object; of the transaction, if there was something to change.
@@ -201,20 +202,20 @@ pub struct Written {
 
 /// What a decision may have to wait for, beside the store.
 #[derive(Clone)]
-pub struct Outside {
+pub struct ExternalServices {
     /// Servers of others.
-    pub callbacks: Arc<dyn Callbacks>,
+    pub callbacks: Arc<dyn WebhookClient>,
     /// What runs CEL.
-    pub expressions: Arc<dyn Expressions>,
+    pub expressions: Arc<dyn CelEngine>,
     /// What has come of asking webhooks.
-    pub webhook_calls: Arc<WebhookCalls>,
+    pub webhook_calls: Arc<WebhookMetrics>,
 }
 
-impl Default for Outside {
+impl Default for ExternalServices {
     fn default() -> Self {
         Self {
-            callbacks: Arc::new(NoCallbacks),
-            expressions: Arc::new(NoExpressions),
+            callbacks: Arc::new(NoWebhookClient),
+            expressions: Arc::new(NoCelEngine),
             webhook_calls: Arc::default(),
         }
     }
@@ -225,18 +226,18 @@ impl Default for Outside {
 pub struct Pipeline {
     store: Arc<dyn StoreHandle>,
     clock: Arc<dyn Clock>,
-    ids: Arc<dyn Ids>,
+    ids: Arc<dyn IdSource>,
     authorizer: Arc<dyn Authorizer>,
-    admission: Admission,
-    beats: Option<Arc<dyn Beats>>,
-    leaders: Option<Arc<dyn Leaders>>,
-    outside: Outside,
+    admission: AdmissionChain,
+    beats: Option<Arc<dyn HeartbeatSource>>,
+    leaders: Option<Arc<dyn LeaderMonitor>>,
+    outside: ExternalServices,
     registry: Registry,
-    turns: Turns,
-    alarm: Alarm,
+    turns: QuotaLocks,
+    alarm: CapacityAlarm,
     default_quota: store_quota::CachedQuota,
     keys: KeyRing,
-    providers: Option<Arc<Providers>>,
+    providers: Option<Arc<OidcProviders>>,
     config: Config,
 }
 
@@ -245,11 +246,11 @@ impl Pipeline {
     pub(crate) fn from_parts(
         store: Arc<dyn StoreHandle>,
         clock: Arc<dyn Clock>,
-        ids: Arc<dyn Ids>,
-        admission: Admission,
+        ids: Arc<dyn IdSource>,
+        admission: AdmissionChain,
         config: Config,
     ) -> Self {
-        let authorizer = Arc::new(ClusterRules::default());
+        let authorizer = Arc::new(ClusterAuthorizer::default());
         let registry = Registry::default();
         Self {
             store,
@@ -259,10 +260,10 @@ impl Pipeline {
             admission,
             beats: None,
             leaders: None,
-            outside: Outside::default(),
+            outside: ExternalServices::default(),
             registry,
-            turns: Turns::default(),
-            alarm: Alarm::default(),
+            turns: QuotaLocks::default(),
+            alarm: CapacityAlarm::default(),
             default_quota: Arc::default(),
             keys: KeyRing::default(),
             providers: None,
@@ -279,42 +280,42 @@ impl Pipeline {
 
     /// The same with other stages.
     #[must_use]
-    pub fn with_admission(mut self, admission: Admission) -> Self {
+    pub fn with_admission(mut self, admission: AdmissionChain) -> Self {
         self.admission = admission;
         self
     }
 
     /// The same where nodes are heard: their Leases tell when.
     #[must_use]
-    pub fn with_beats(mut self, beats: Arc<dyn Beats>) -> Self {
+    pub fn with_beats(mut self, beats: Arc<dyn HeartbeatSource>) -> Self {
         self.beats = Some(beats);
         self
     }
 
     /// The same where it is known whether anybody leads: nobody waits for a leader in vain.
     #[must_use]
-    pub fn with_leaders(mut self, leaders: Arc<dyn Leaders>) -> Self {
+    pub fn with_leaders(mut self, leaders: Arc<dyn LeaderMonitor>) -> Self {
         self.leaders = Some(leaders);
         self
     }
 
     /// The same where servers of others can be called.
     #[must_use]
-    pub fn with_callbacks(mut self, callbacks: Arc<dyn Callbacks>) -> Self {
+    pub fn with_callbacks(mut self, callbacks: Arc<dyn WebhookClient>) -> Self {
         self.outside.callbacks = callbacks;
         self
     }
 
     /// The same where expressions can be run.
     #[must_use]
-    pub fn with_expressions(mut self, expressions: Arc<dyn Expressions>) -> Self {
+    pub fn with_expressions(mut self, expressions: Arc<dyn CelEngine>) -> Self {
         self.outside.expressions = expressions;
         self
     }
 
     /// What decisions may wait for.
     #[must_use]
-    pub fn outside(&self) -> &Outside {
+    pub fn outside(&self) -> &ExternalServices {
         &self.outside
     }
 
@@ -337,7 +338,7 @@ impl Pipeline {
     /// # Errors
     /// The store's.
     pub async fn barrier(&self) -> Result<u64, Status> {
-        match self.commit(Write::default()).await? {
+        match self.commit(PendingWrite::default()).await? {
             Outcome::Committed { revision } => Ok(revision.0),
             Outcome::Refused { .. } => Err(Status::internal("a barrier was refused")),
         }
@@ -498,8 +499,8 @@ impl Pipeline {
         }
     }
 
-    async fn commit(&self, write: Write) -> Result<Outcome, Status> {
-        let Write { mut guards, operations, limit, turn: _turn, .. } = write;
+    async fn commit(&self, write: PendingWrite) -> Result<Outcome, Status> {
+        let PendingWrite { mut guards, operations, limit, turn: _turn, .. } = write;
         let (quota, others) = (self.store_quota(), guards.len());
         if let Some(limit) = limit {
             // What is refused anyhow shall not go through the log.

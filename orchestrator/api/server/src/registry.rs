@@ -4,18 +4,18 @@
 //! Nobody follows the store for it: whoever asks finds the definitions that the store has then, and only those that are new are read.
 //! Nothing here or above knows a kind by name: a custom kind is an entry like any other.
 
-mod custom;
+mod crd;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 
 use podium_store::{Record, Revision, StoreHandle};
-use podium_types::custom::priority;
+use podium_types::crd::priority;
 use podium_types::kinds::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use podium_types::{GroupResource, ObjectKey, Resource, kinds};
 
-pub use custom::CustomKind;
+pub use crd::RegisteredCrd;
 
 static DEFINITIONS: LazyLock<String> =
     LazyLock::new(|| ObjectKey::prefix(&CUSTOM_RESOURCE_DEFINITIONS, Some("")));
@@ -25,7 +25,7 @@ static DEFINITIONS: LazyLock<String> =
 pub struct Resources {
     all: Vec<Arc<Resource>>,
     /// By the keys of their definitions.
-    custom: BTreeMap<Arc<str>, Arc<CustomKind>>,
+    custom: BTreeMap<Arc<str>, Arc<RegisteredCrd>>,
     /// See [`Resources::documents`].
     documents: OnceLock<Vec<Document>>,
 }
@@ -52,7 +52,7 @@ impl Resources {
     fn defined_by<'a>(&self, definitions: impl Iterator<Item = &'a Arc<Record>>) -> Self {
         let read = |record: &Arc<Record>| match self.custom.get(&record.key) {
             Some(known) if Arc::ptr_eq(&known.record, record) => Arc::clone(known),
-            known => Arc::new(CustomKind::read(record, known.map(AsRef::as_ref))),
+            known => Arc::new(RegisteredCrd::read(record, known.map(AsRef::as_ref))),
         };
         let custom: BTreeMap<_, _> =
             definitions.map(|it| (Arc::clone(&it.key), read(it))).collect();
@@ -65,14 +65,14 @@ impl Resources {
 
     /// The custom kind whose objects are stored under these names.
     #[must_use]
-    pub fn custom(&self, names: &GroupResource) -> Option<&Arc<CustomKind>> {
+    pub fn custom(&self, names: &GroupResource) -> Option<&Arc<RegisteredCrd>> {
         // The groups of custom kinds are domains.
         let may_be = !self.custom.is_empty() && names.group.contains('.');
         may_be.then(|| self.custom.get(&*definition_key(names))).flatten()
     }
 
     /// All that are defined, also those that are not served.
-    pub fn custom_kinds(&self) -> impl Iterator<Item = &Arc<CustomKind>> {
+    pub fn custom_kinds(&self) -> impl Iterator<Item = &Arc<RegisteredCrd>> {
         self.custom.values()
     }
 

@@ -10,7 +10,7 @@ use crate::query::{Query, decode};
 
 /// See the module.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct RequestInfo {
     /// As roles spell it.
     pub(crate) verb: String,
     /// Empty if it is that of a resource.
@@ -18,7 +18,7 @@ pub(crate) struct Asked {
     /// `None` if the path is of no resource.
     pub(crate) object: Option<Object>,
     /// Who has to understand it.
-    pub(crate) reader: Reader,
+    pub(crate) reader: ServedBy,
 }
 
 /// What a path of a resource names. What it does not name is empty.
@@ -39,14 +39,14 @@ pub(crate) struct Object {
 
 /// Who answers a request. It has to be read as they will read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reader {
+pub(crate) enum ServedBy {
     This,
     /// The server of an APIService. Where it is not known what that makes of a request, it is taken for the larger wish.
     Another,
 }
 
-impl Asked {
-    pub(crate) fn of(method: &Method, uri: &Uri, reader: Reader) -> Self {
+impl RequestInfo {
+    pub(crate) fn of(method: &Method, uri: &Uri, reader: ServedBy) -> Self {
         let parts = uri.path().split('/').filter(|part| !part.is_empty());
         let parts: Vec<String> = parts.take(8).map(|part| decode(part, false)).collect();
         let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
@@ -82,14 +82,14 @@ pub(crate) fn on_path(method: &Method) -> String {
     if method == Method::HEAD { "get".to_owned() } else { method.as_str().to_ascii_lowercase() }
 }
 
-fn object(parts: &[&str], reader: Reader) -> Option<Object> {
+fn object(parts: &[&str], reader: ServedBy) -> Option<Object> {
     let (group, version, rest) = match parts {
         ["api", version, rest @ ..] => ("", *version, rest),
         ["apis", group, version, rest @ ..] => (*group, *version, rest),
         _ => return None,
     };
     // Here a custom kind may be called `status`; to Kubernetes' library every group has namespaces.
-    let has_namespaces = group.is_empty() || reader == Reader::Another;
+    let has_namespaces = group.is_empty() || reader == ServedBy::Another;
     let (namespace, rest) = match rest {
         // A namespace is in itself.
         ["namespaces", name] | ["namespaces", name, "status" | "finalize", ..]
@@ -112,7 +112,7 @@ fn object(parts: &[&str], reader: Reader) -> Option<Object> {
 }
 
 /// A list or a watch that selects one name is about that object.
-fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: Reader) -> Option<&'static str> {
+fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: ServedBy) -> Option<&'static str> {
     let is_one = !object.name.is_empty();
     match *method {
         Method::GET | Method::HEAD => {}
@@ -124,7 +124,7 @@ fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: Reader) -> Opti
     }
     let query = Query::parse(uri.query().unwrap_or_default());
     if is_one {
-        let watches = reader == Reader::This && object.subresource.is_empty();
+        let watches = reader == ServedBy::This && object.subresource.is_empty();
         return Some(if watches && query.flag("watch") { "watch" } else { "get" });
     }
     let name = query.get("fieldSelector").and_then(|selector| selected(selector, reader));
@@ -132,16 +132,16 @@ fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: Reader) -> Opti
     Some(if query.flag("watch") { "watch" } else { "list" })
 }
 
-fn selected(selector: &str, reader: Reader) -> Option<&str> {
+fn selected(selector: &str, reader: ServedBy) -> Option<&str> {
     let term = match reader {
         // Behind a backslash a comma parts nothing, and a rule for one name would hide a list of all.
-        Reader::This if selector.contains('\\') => None,
-        Reader::This => selector.split(',').find_map(|term| term.strip_prefix("metadata.name=")),
-        Reader::Another => selector.strip_prefix("metadata.name="),
+        ServedBy::This if selector.contains('\\') => None,
+        ServedBy::This => selector.split(',').find_map(|term| term.strip_prefix("metadata.name=")),
+        ServedBy::Another => selector.strip_prefix("metadata.name="),
     }?;
     let name = term.strip_prefix('=').unwrap_or(term);
     // With more terms than this one, another server might drop the selector as malformed, and list all.
-    (reader == Reader::This || !name.contains([',', ';', '%', '\\', '='])).then_some(name)
+    (reader == ServedBy::This || !name.contains([',', ';', '%', '\\', '='])).then_some(name)
 }
 
 #[cfg(test)]
@@ -149,10 +149,10 @@ mod tests {
     use super::*;
 
     /// `verb group|resource|subresource|namespace|name`
-    fn asked(request: &str, reader: Reader) -> String {
+    fn asked(request: &str, reader: ServedBy) -> String {
         let (method, uri) = request.split_once(' ').expect("two words");
         let (method, uri) = (method.parse().expect("a method"), uri.parse().expect("a URI"));
-        let Asked { verb, object, .. } = Asked::of(&method, &uri, reader);
+        let RequestInfo { verb, object, .. } = RequestInfo::of(&method, &uri, reader);
         let object = object
             .map(|it| [it.api_group, it.resource, it.subresource, it.namespace, it.name].join("|"));
         format!("{verb} {}", object.unwrap_or_default()).trim().to_owned()
@@ -174,7 +174,7 @@ mod tests {
             ("POST /apis/apps/v1", "post"),
             ("HEAD /healthz", "get"),
         ] {
-            assert_eq!(asked(request, Reader::This), expected, "{request}");
+            assert_eq!(asked(request, ServedBy::This), expected, "{request}");
         }
     }
 
@@ -198,7 +198,7 @@ mod tests {
             ("DELETE /fish?fieldSelector=metadata.name%3Df", "deletecollection g|fish|||"),
         ] {
             let request = request.replacen(' ', " /apis/g/v", 1);
-            assert_eq!(asked(&request, Reader::Another), expected, "{request}");
+            assert_eq!(asked(&request, ServedBy::Another), expected, "{request}");
         }
     }
 }

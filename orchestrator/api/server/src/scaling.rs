@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use podium_types::kinds::autoscaling::inquiry::{Named, Scale};
+use podium_types::kinds::autoscaling::metric_query::{ObjectRef, Scale};
 use podium_types::{Resource, object};
 
 use crate::authentication::User;
@@ -15,8 +15,8 @@ pub(crate) fn user() -> User {
 }
 
 /// The resource of the kind that is named.
-pub(crate) fn resource_of(pipeline: &Pipeline, named: &Named) -> Result<Arc<Resource>, String> {
-    let (resources, Named { group, kind, .. }) = (pipeline.resources(), named);
+pub(crate) fn resource_of(pipeline: &Pipeline, named: &ObjectRef) -> Result<Arc<Resource>, String> {
+    let (resources, ObjectRef { group, kind, .. }) = (pipeline.resources(), named);
     let mut all = resources.all().filter(|it| it.kind.group == *group && it.kind.name == *kind);
     all.next().cloned().ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))
 }
@@ -28,7 +28,7 @@ pub(crate) fn resource_of(pipeline: &Pipeline, named: &Named) -> Result<Arc<Reso
 pub async fn scale_of(
     pipeline: &Pipeline,
     namespace: &str,
-    named: &Named,
+    named: &ObjectRef,
 ) -> Result<Scale, String> {
     let resource = resource_of(pipeline, named)?;
     // An autoscaler is of one namespace, and so are the rights of who has made it.

@@ -13,8 +13,8 @@ use podium_types::validation::{self, Cause};
 use podium_types::{GroupResource, Kind, OsRefusal};
 use serde_json::{Map, Value, json};
 
+use crate::host_traits::Leaderless;
 use crate::patch::Conflict;
-use crate::seams::Silence;
 
 /// The cause of a [`Status::leaderless`], for programs.
 const LEADERLESS: &str = "NoLeader";
@@ -403,7 +403,7 @@ impl Status {
 
     /// Nobody leads, so nothing can be written, nor be known to be the newest.
     #[must_use]
-    pub fn leaderless(silence: &Silence) -> Self {
+    pub fn leaderless(silence: &Leaderless) -> Self {
         let known = format!("no leader since {}: {}", print_time(silence.since), silence.why);
         let message = format!("nothing can be written now, {known}");
         let mut status = Self::service_unavailable(message).cause(LEADERLESS, known, "");

@@ -4,8 +4,8 @@ use futures::executor::block_on;
 use futures::future::join_all;
 use podium_api::patch::Patch;
 use podium_api::pipeline::{
-    Config, DeleteOptions, FieldValidation, Input, ListOptions, Match, ReadOptions, WatchOptions,
-    WriteOptions,
+    Config, DeleteOptions, FieldValidation, Input, ListOptions, ReadOptions, ResourceVersionMatch,
+    WatchOptions, WriteOptions,
 };
 use podium_api::{Status, User};
 use podium_store::{Revision, StoreHandle as _};
@@ -15,10 +15,10 @@ use podium_types::{ObjectKey, object};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-#[path = "support/world.rs"]
+#[path = "support/fixture.rs"]
 #[allow(dead_code, unreachable_pub, reason = "other tests use the rest")]
-mod world;
-use world::{World, told};
+mod fixture;
+use fixture::{Fixture, told};
 
 #[path = "pipeline/addresses.rs"]
 mod addresses;
@@ -28,30 +28,30 @@ mod admission_policies;
 mod allocation;
 #[path = "pipeline/apply.rs"]
 mod apply;
-#[path = "pipeline/balancers.rs"]
-mod balancers;
 #[path = "pipeline/behaviours.rs"]
 mod behaviours;
 #[path = "pipeline/certificates.rs"]
 mod certificates;
-#[path = "pipeline/joining.rs"]
-mod joining;
+#[path = "pipeline/join.rs"]
+mod join;
+#[path = "pipeline/load_balancers.rs"]
+mod load_balancers;
 #[path = "pipeline/pod_certificates.rs"]
 mod pod_certificates;
 #[path = "pipeline/pod_network.rs"]
 mod pod_network;
-#[path = "pipeline/pod_parts.rs"]
-mod pod_parts;
+#[path = "pipeline/pod_subresources.rs"]
+mod pod_subresources;
 #[path = "pipeline/policy.rs"]
 mod policy;
 #[path = "pipeline/restore_hold.rs"]
 mod restore_hold;
 #[path = "pipeline/roles.rs"]
 mod roles;
-#[path = "pipeline/room.rs"]
-mod room;
 #[path = "pipeline/routes.rs"]
 mod routes;
+#[path = "pipeline/store_capacity.rs"]
+mod store_capacity;
 #[path = "pipeline/tokens.rs"]
 mod tokens;
 #[path = "pipeline/versions.rs"]
@@ -93,7 +93,7 @@ fn told_of<T: std::fmt::Debug>(answer: Result<T, Status>) -> (u16, &'static str,
 #[test]
 fn a_new_object_gets_what_the_server_gives() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let mut asked = deployment("d");
         asked["metadata"]["uid"] = json!("mine");
         asked["status"] = json!({"replicas": 9});
@@ -115,7 +115,7 @@ fn a_new_object_gets_what_the_server_gives() {
 #[test]
 fn generated_names_are_unique() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let mut names = std::collections::BTreeSet::new();
         for _ in 0..50 {
             let asked = json!({"metadata": {"generateName": "web-", "namespace": "default"}});
@@ -130,7 +130,7 @@ fn generated_names_are_unique() {
 #[test]
 fn refusals_say_what_kubernetes_says() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
         let conflict = (409, "AlreadyExists", "configmaps \"c\" already exists".to_owned());
         assert_eq!(told_of(world.create(resources::CONFIG_MAPS, config_map("c")).await), conflict);
@@ -177,7 +177,7 @@ fn refusals_say_what_kubernetes_says() {
 #[test]
 fn statuses_have_the_details_that_clients_read() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let bad =
             json!({"metadata": {"name": "Bad_Name", "namespace": "default"}, "data": {"a/b": "x"}});
         let status =
@@ -208,7 +208,7 @@ fn statuses_have_the_details_that_clients_read() {
 #[test]
 fn unknown_fields_are_refused_warned_of_or_ignored() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let target = world.pipeline.collection(&resources::CONFIG_MAPS, "default").expect("served");
         let body = |name: &str| {
             let text = format!(
@@ -242,7 +242,7 @@ fn unknown_fields_are_refused_warned_of_or_ignored() {
 #[test]
 fn bodies_of_another_kind_are_refused() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let other = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "x", "namespace": "default"}});
         let message = "Secret in version \"v1\" cannot be handled as a ConfigMap: the kind in the data does not match the path";
         let refused = (400, "BadRequest", message.to_owned());
@@ -257,7 +257,7 @@ fn bodies_of_another_kind_are_refused() {
 #[test]
 fn spec_and_status_are_written_apart() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
         let key = ObjectKey::new(resources::DEPLOYMENTS, "default", "d");
         let both = json!({"spec": {"replicas": 5}, "status": {"replicas": 4}});
@@ -277,7 +277,7 @@ fn spec_and_status_are_written_apart() {
 #[test]
 fn an_update_without_a_version_overwrites_unless_its_kind_needs_one() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
         for version in [Value::Null, json!("0")] {
             let mut object = config_map("c");
@@ -296,7 +296,7 @@ fn an_update_without_a_version_overwrites_unless_its_kind_needs_one() {
 #[test]
 fn a_write_that_changes_nothing_is_not_written() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let first = world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
         let again = world.update(&config_key("c"), first.object.clone()).await.expect("updated");
         assert_eq!(again.revision, first.revision);
@@ -309,7 +309,7 @@ fn a_write_that_changes_nothing_is_not_written() {
 #[test]
 fn dry_runs_answer_and_leave_no_trace() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let before = world.store.local().revision();
         let target = world.pipeline.collection(&resources::SERVICES, "default").expect("served");
         let options = WriteOptions { dry_run: true, ..WriteOptions::default() };
@@ -327,7 +327,7 @@ fn dry_runs_answer_and_leave_no_trace() {
 #[test]
 fn patches_meet_their_preconditions_or_change_nothing() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let made =
             world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created").object;
         let key = config_key("c");
@@ -354,7 +354,7 @@ fn patches_meet_their_preconditions_or_change_nothing() {
 #[test]
 fn scale_is_a_view_of_the_replicas() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
         let key = ObjectKey::new(resources::DEPLOYMENTS, "default", "d");
         let target =
@@ -379,7 +379,7 @@ fn scale_is_a_view_of_the_replicas() {
 #[test]
 fn pages_are_of_one_revision_until_it_is_forgotten() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         for name in ["a", "b", "c", "d", "e"] {
             world.create(resources::CONFIG_MAPS, config_map(name)).await.expect("created");
         }
@@ -416,7 +416,7 @@ fn pages_are_of_one_revision_until_it_is_forgotten() {
 #[test]
 fn lists_are_as_old_as_asked() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let first = world.create(resources::CONFIG_MAPS, config_map("a")).await.expect("created");
         world.create(resources::CONFIG_MAPS, config_map("b")).await.expect("created");
         let at = |version, meant| ListOptions {
@@ -424,7 +424,7 @@ fn lists_are_as_old_as_asked() {
             resource_version_match: meant,
             ..ListOptions::default()
         };
-        let exact = at(first.revision, Some(Match::Exact));
+        let exact = at(first.revision, Some(ResourceVersionMatch::Exact));
         let (names, listing) =
             world.list(resources::CONFIG_MAPS, "default", &exact).await.expect("a list");
         assert_eq!((names, listing.revision), (vec!["a".to_owned()], first.revision));
@@ -443,7 +443,7 @@ fn lists_are_as_old_as_asked() {
 #[test]
 fn selectors_choose_by_labels_and_fields() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         for (name, label) in [("a", "1"), ("b", "2"), ("c", "1")] {
             let mut object = pod(name);
             object["metadata"]["labels"] = json!({"l": label});
@@ -480,7 +480,7 @@ fn selectors_choose_by_labels_and_fields() {
 #[test]
 fn a_watch_tells_what_comes_into_its_selection_and_what_leaves_it() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let options = WatchOptions { label_selector: "l=1".to_owned(), ..WatchOptions::default() };
         let mut watcher = world.watch(resources::CONFIG_MAPS, options).await.expect("a watch");
         let mut labelled = config_map("a");
@@ -515,10 +515,10 @@ fn a_watch_tells_what_comes_into_its_selection_and_what_leaves_it() {
 #[test]
 fn a_watch_list_ends_its_beginning_with_a_bookmark() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let options = WatchOptions {
             send_initial_events: true,
-            resource_version_match: Some(Match::NotOlderThan),
+            resource_version_match: Some(ResourceVersionMatch::NotOlderThan),
             allow_bookmarks: true,
             ..WatchOptions::default()
         };
@@ -541,7 +541,7 @@ fn a_watch_list_ends_its_beginning_with_a_bookmark() {
 #[test]
 fn a_watch_from_the_forgotten_past_says_so_first() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world.store.compact(world.store.local().revision());
         let options = WatchOptions { resource_version: Some(1), ..WatchOptions::default() };
         let mut watcher = world.watch(resources::NAMESPACES, options).await.expect("a watch");
@@ -554,7 +554,7 @@ fn a_watch_from_the_forgotten_past_says_so_first() {
 #[test]
 fn nothing_is_created_in_a_namespace_that_goes() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world
             .create(resources::NAMESPACES, json!({"metadata": {"name": "n"}}))
             .await
@@ -587,7 +587,7 @@ fn nothing_is_created_in_a_namespace_that_goes() {
 #[test]
 fn an_object_with_finalizers_goes_with_the_last_of_them() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let mut held = config_map("c");
         held["metadata"]["finalizers"] = json!(["a.b/one", "a.b/two"]);
         world.create(resources::CONFIG_MAPS, held).await.expect("created");
@@ -612,7 +612,7 @@ fn an_object_with_finalizers_goes_with_the_last_of_them() {
 #[test]
 fn deletions_keep_to_their_preconditions() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
         let key = config_key("c");
         let other = DeleteOptions { uid: Some("another".to_owned()), ..DeleteOptions::default() };
@@ -637,7 +637,7 @@ fn deletions_keep_to_their_preconditions() {
 #[test]
 fn an_evicted_pod_is_deleted_with_its_grace() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let mut wanted = pod("p");
         wanted["spec"]["nodeName"] = json!("n1");
         wanted["spec"]["terminationGracePeriodSeconds"] = json!(7);
@@ -673,7 +673,7 @@ fn an_evicted_pod_is_deleted_with_its_grace() {
 #[test]
 fn a_collection_goes_one_by_one() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         for name in ["a", "b", "c"] {
             let mut object = config_map(name);
             object["metadata"]["labels"] = json!({"keep": (name == "b").to_string()});

@@ -6,27 +6,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::executor::block_on;
 use futures::future::{BoxFuture, ready};
-use podium_api::admission::{Admission, Review, Validating};
-use podium_api::bugs::{Bug, Bugs};
+use podium_api::admission::{AdmissionChain, AdmissionRequest, ValidatingPlugin};
+use podium_api::host_traits::SystemIds;
+use podium_api::node_watch::{NodeDetail, NodeWatches};
 use podium_api::pipeline::{Config, DeleteOptions, WriteOptions};
-use podium_api::seams::SystemIds;
-use podium_api::share::{Detail, Feeds};
+use podium_api::planted_bugs::{Bug, Bugs};
 use podium_api::{Pipeline, Status, User};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
-#[path = "support/world.rs"]
+#[path = "support/fixture.rs"]
 #[allow(dead_code, unreachable_pub, reason = "other tests use the rest")]
-mod world;
-use world::World;
+mod fixture;
+use fixture::Fixture;
 
 fn named(name: &str) -> Value {
     json!({"metadata": {"name": name, "namespace": "default"}})
 }
 
 /// Whether the property that the bug breaks holds.
-async fn holds(bug: Bug, world: &World) -> bool {
+async fn holds(bug: Bug, world: &Fixture) -> bool {
     match bug {
         Bug::AddressReused => {
             let mut addresses = Vec::new();
@@ -74,11 +74,11 @@ async fn holds(bug: Bug, world: &World) -> bool {
             quota["spec"] = json!({"hard": {"configmaps": "1"}});
             world.create(resources::RESOURCE_QUOTAS, quota).await.expect("created");
             // While one is being admitted, another server creates another: both were decided on the same view.
-            let other = Arc::new(Meanwhile {
+            let other = Arc::new(ConcurrentWriter {
                 pipeline: another_server(world),
                 done: AtomicBool::new(false),
             });
-            let mut admission = Admission::default();
+            let mut admission = AdmissionChain::default();
             admission.validating.push(other);
             let pipeline = world.pipeline.clone().with_admission(admission);
             let target = pipeline.collection(&resources::CONFIG_MAPS, "default").expect("served");
@@ -86,8 +86,8 @@ async fn holds(bug: Bug, world: &World) -> bool {
             pipeline.create(&admin, &target, named("late").into(), &options).await.is_err()
         }
         Bug::FeedSkipsRevision => {
-            let feeds = Feeds::new(&world.pipeline);
-            let mut feed = feeds.open("n1", Detail::Digests).await.expect("a feed");
+            let feeds = NodeWatches::new(&world.pipeline);
+            let mut feed = feeds.open("n1", NodeDetail::Digests).await.expect("a feed");
             feed.next(ready(())).await.expect("the whole");
             let mut service = named("s");
             service["spec"] = json!({"ports": [{"port": 80}]});
@@ -97,19 +97,23 @@ async fn holds(bug: Bug, world: &World) -> bool {
     }
 }
 
-fn another_server(world: &World) -> Pipeline {
+fn another_server(world: &Fixture) -> Pipeline {
     let (store, clock) = (Arc::new(world.store.clone()), world.clock.clone());
     Pipeline::new(store, clock, Arc::new(SystemIds), world.pipeline.config().clone())
 }
 
 /// Creates something the first time that something else is admitted.
-struct Meanwhile {
+struct ConcurrentWriter {
     pipeline: Pipeline,
     done: AtomicBool,
 }
 
-impl Validating for Meanwhile {
-    fn admit<'a>(&'a self, _: Review<'a>, _: &'a Value) -> BoxFuture<'a, Result<(), Status>> {
+impl ValidatingPlugin for ConcurrentWriter {
+    fn admit<'a>(
+        &'a self,
+        _: AdmissionRequest<'a>,
+        _: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             if !self.done.swap(true, Ordering::Relaxed) {
                 let target = self.pipeline.collection(&resources::CONFIG_MAPS, "default")?;
@@ -125,10 +129,11 @@ impl Validating for Meanwhile {
 fn planted_bugs_break_what_they_say_and_nothing_else_does() {
     block_on(async {
         for &bug in Bug::ALL {
-            let unsound = World::with(Config { bugs: Bugs::only(bug), ..Config::default() }).await;
+            let unsound =
+                Fixture::with(Config { bugs: Bugs::only(bug), ..Config::default() }).await;
             assert!(!holds(bug, &unsound).await, "{} does nothing", bug.name());
             assert!(
-                holds(bug, &World::new().await).await,
+                holds(bug, &Fixture::new().await).await,
                 "{} is there without being planted",
                 bug.name()
             );

@@ -31,7 +31,7 @@ mod pki;
 #[path = "support/webhook.rs"]
 #[allow(dead_code, unreachable_pub, reason = "shared with others")]
 mod webhook;
-use client::{DEADLINE, Lines, Running, request};
+use client::{DEADLINE, Lines, TestServer, request};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const TABLE: (&str, &str) =
@@ -45,22 +45,22 @@ mod aggregation;
 mod apply;
 #[path = "server/audit.rs"]
 mod audit;
-#[path = "server/callbacks.rs"]
-mod callbacks;
 #[path = "server/clients.rs"]
 mod clients;
 #[path = "server/conversion.rs"]
 mod conversion;
-#[path = "server/custom.rs"]
-mod custom;
-#[path = "server/deleted.rs"]
-mod deleted;
+#[path = "server/crds.rs"]
+mod crds;
+#[path = "server/dashboard.rs"]
+mod dashboard;
+#[path = "server/deleted_pod_logs.rs"]
+mod deleted_pod_logs;
+#[path = "server/diagnostics.rs"]
+mod diagnostics;
 #[path = "server/encodings.rs"]
 mod encodings;
-#[path = "server/extremes.rs"]
-mod extremes;
-#[path = "server/fairness.rs"]
-mod fairness;
+#[path = "server/extreme_values.rs"]
+mod extreme_values;
 #[path = "server/leaderless.rs"]
 mod leaderless;
 #[path = "server/lifecycle.rs"]
@@ -69,10 +69,14 @@ mod lifecycle;
 mod limits;
 #[path = "server/machines.rs"]
 mod machines;
-#[path = "server/page.rs"]
-mod page;
+#[path = "server/namespace_isolation.rs"]
+mod namespace_isolation;
+#[path = "server/oidc.rs"]
+mod oidc;
 #[path = "server/panics.rs"]
 mod panics;
+#[path = "server/priority_and_fairness.rs"]
+mod priority_and_fairness;
 #[path = "server/prometheus.rs"]
 mod prometheus;
 #[path = "server/proxy.rs"]
@@ -81,23 +85,19 @@ mod proxy;
 mod scheduler;
 #[path = "server/schemas.rs"]
 mod schemas;
-#[path = "server/secrecy.rs"]
-mod secrecy;
-#[path = "server/sign_in.rs"]
-mod sign_in;
-#[path = "server/sockets.rs"]
-mod sockets;
 #[path = "server/storage.rs"]
 mod storage;
 #[path = "server/tokens.rs"]
 mod tokens;
-#[path = "server/troubles.rs"]
-mod troubles;
+#[path = "server/webhook_client.rs"]
+mod webhook_client;
 #[path = "server/webhooks.rs"]
 mod webhooks;
+#[path = "server/websockets.rs"]
+mod websockets;
 
-async fn server() -> Running {
-    Running::start(Arc::new(NoPodStreams)).await
+async fn server() -> TestServer {
+    TestServer::start(Arc::new(NoPodStreams)).await
 }
 
 fn parsed(text: &str) -> Value {
@@ -426,9 +426,9 @@ async fn watches_end_when_the_server_closes() {
 }
 
 /// Containers in which `echo` answers with its input, `fail` ends with 7, and everything else cannot be run.
-struct Scripted;
+struct FakePodStreams;
 
-impl PodStreams for Scripted {
+impl PodStreams for FakePodStreams {
     fn logs<'a>(
         &'a self,
         _: &'a Value,
@@ -504,20 +504,20 @@ impl PodStreams for Scripted {
     }
 }
 
-async fn with_pod() -> Running {
-    let server = Running::start(Arc::new(Scripted)).await;
+async fn with_pod() -> TestServer {
+    let server = TestServer::start(Arc::new(FakePodStreams)).await;
     create_pod(&server).await;
     server
 }
 
-async fn create_pod(server: &Running) {
+async fn create_pod(server: &TestServer) {
     let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}});
     server.create("/api/v1/namespaces/default/pods", &pod).await;
 }
 
 /// Runs a program and gives what came on each channel, and the code of the close.
 async fn run(
-    server: &Running,
+    server: &TestServer,
     query: &str,
     protocol: &str,
     input: &[&[u8]],

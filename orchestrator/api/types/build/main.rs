@@ -10,7 +10,7 @@
 //! Where a field has a number in protobuf, a space and that of
 //! `protobuf.txt` follow (`protobuf.awk` says how this file is made, and what it means).
 
-mod own_kinds;
+mod podium_kinds;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -72,7 +72,7 @@ fn definitions() -> BTreeMap<String, Value> {
     let mut generator = SchemaGenerator::new(SchemaSettings::draft2020_12());
     kinds::add(&mut generator);
     let mut definitions: BTreeMap<_, _> = generator.take_definitions(true).into_iter().collect();
-    definitions.extend(own_kinds::definitions());
+    definitions.extend(podium_kinds::definitions());
     settle_schemas(&mut definitions);
     definitions
 }

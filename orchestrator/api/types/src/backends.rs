@@ -15,7 +15,7 @@ pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The node that chooses.
 #[derive(Debug, Clone, Copy)]
-pub struct Place<'a> {
+pub struct NodeTopology<'a> {
     /// Its name.
     pub node: &'a str,
     /// Its zone, if it says one.
@@ -64,7 +64,7 @@ impl Backend<'_> {
 
 /// Why it is these, and not the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Choice {
+pub enum SelectionReason {
     /// They are ready.
     Ready,
     /// They are ready, and meant for this node.
@@ -103,23 +103,23 @@ pub fn behind<'a>(
 pub fn chosen<'a>(
     all: &[Backend<'a>],
     policy: Option<&str>,
-    place: Place<'_>,
-) -> (Vec<Backend<'a>>, Choice) {
+    place: NodeTopology<'_>,
+) -> (Vec<Backend<'a>>, SelectionReason) {
     let is_local = policy == Some("Local");
     let allowed = all.iter().filter(|it| !is_local || it.is_on(place.node)).copied();
     let ready: Vec<_> = allowed.clone().filter(Backend::is_ready).collect();
     if ready.is_empty() {
-        return (allowed.filter(Backend::serves_while_it_ends).collect(), Choice::Ending);
+        return (allowed.filter(Backend::serves_while_it_ends).collect(), SelectionReason::Ending);
     }
     if !is_local {
         if let Some(near) = hinted(&ready, place.node, Backend::nodes) {
-            return (near, Choice::SameNode);
+            return (near, SelectionReason::SameNode);
         }
         if let Some(near) = place.zone.and_then(|zone| hinted(&ready, zone, Backend::zones)) {
-            return (near, Choice::SameZone);
+            return (near, SelectionReason::SameZone);
         }
     }
-    (ready, Choice::Ready)
+    (ready, SelectionReason::Ready)
 }
 
 /// Hints count when all have some, so not while they come or go, and when one is for this place.
@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    const HERE: Place<'static> = Place { node: "n1", zone: Some("east") };
+    const HERE: NodeTopology<'static> = NodeTopology { node: "n1", zone: Some("east") };
 
     fn endpoint(last: u8, node: &str, more: Value) -> Value {
         let mut endpoint = more;
@@ -150,7 +150,7 @@ mod tests {
         endpoint
     }
 
-    fn choose(endpoints: &[Value], policy: &str) -> (String, Choice) {
+    fn choose(endpoints: &[Value], policy: &str) -> (String, SelectionReason) {
         let slice = json!({"metadata": {}, "addressType": "IPv4", "endpoints": endpoints, "ports": [{"port": 80}]});
         let slice: EndpointSlice = serde_json::from_value(slice).expect("a slice");
         assert!(behind([&slice].into_iter(), &ServicePort::default(), true).is_empty());
@@ -165,9 +165,9 @@ mod tests {
         let unready = json!({"conditions": {"ready": false, "serving": false}});
         let all =
             [endpoint(2, "n1", ending), endpoint(3, "n1", unready), endpoint(4, "n2", json!({}))];
-        assert_eq!(choose(&all, "Cluster"), ("4".into(), Choice::Ready));
-        assert_eq!(choose(&all[..2], "Cluster"), ("2".into(), Choice::Ending));
-        assert_eq!(choose(&all, "Local"), ("2".into(), Choice::Ending));
+        assert_eq!(choose(&all, "Cluster"), ("4".into(), SelectionReason::Ready));
+        assert_eq!(choose(&all[..2], "Cluster"), ("2".into(), SelectionReason::Ending));
+        assert_eq!(choose(&all, "Local"), ("2".into(), SelectionReason::Ending));
         assert_eq!(choose(&all[1..], "Local").0, "");
     }
 
@@ -186,9 +186,9 @@ mod tests {
             near(3, "n2", "east"),
             near(4, "n3", "west"),
         ];
-        assert_eq!(choose(&all, "Cluster"), ("1234".into(), Choice::Ready));
-        assert_eq!(choose(&all[1..], "Cluster"), ("2".into(), Choice::SameNode));
-        assert_eq!(choose(&all[2..], "Cluster"), ("3".into(), Choice::SameZone));
-        assert_eq!(choose(&all[3..], "Cluster"), ("4".into(), Choice::Ready));
+        assert_eq!(choose(&all, "Cluster"), ("1234".into(), SelectionReason::Ready));
+        assert_eq!(choose(&all[1..], "Cluster"), ("2".into(), SelectionReason::SameNode));
+        assert_eq!(choose(&all[2..], "Cluster"), ("3".into(), SelectionReason::SameZone));
+        assert_eq!(choose(&all[3..], "Cluster"), ("4".into(), SelectionReason::Ready));
     }
 }

@@ -42,13 +42,13 @@ pub const WITH_HOSTS: [GroupResource; 5] =
     [resources::INGRESSES, GATEWAYS, HTTP_ROUTES, GRPC_ROUTES, TLS_ROUTES];
 /// Those whose objects name Secrets.
 pub const WITH_SECRETS: [GroupResource; 2] = [resources::INGRESSES, GATEWAYS];
-/// Those whose objects make a [`Charter`].
+/// Those whose objects make a [`GatewayScope`].
 pub const CHARTERING: [GroupResource; 3] =
     [resources::INGRESS_CLASSES, GATEWAY_CLASSES, REFERENCE_GRANTS];
 
 /// Which objects are Podium's to serve, and what they may refer to.
 #[derive(Debug, Default)]
-pub struct Charter {
+pub struct GatewayScope {
     ingress_classes: BTreeSet<String>,
     /// Whether the default class is among them.
     serves_classless: bool,
@@ -57,7 +57,7 @@ pub struct Charter {
     grants: BTreeMap<String, Vec<Value>>,
 }
 
-impl Charter {
+impl GatewayScope {
     /// Of a cluster that has these objects of each resource.
     pub fn read(mut all: impl FnMut(&GroupResource) -> Vec<Value>) -> Self {
         let [for_ingresses, for_gateways, grants] = CHARTERING.each_ref().map(&mut all);

@@ -39,7 +39,7 @@ kinds! {
         REPLICA_SETS = replica_set: apps::v1::ReplicaSet;
         STATEFUL_SETS = stateful_set: apps::v1::StatefulSet;
     }
-    autoscaling with inquiry {
+    autoscaling with metric_query {
         HORIZONTAL_POD_AUTOSCALERS = horizontal_pod_autoscaler: autoscaling::v2::HorizontalPodAutoscaler, autoscaling::v1::HorizontalPodAutoscaler;
     }
     batch {
@@ -97,7 +97,7 @@ kinds! {
     discovery {
         ENDPOINT_SLICES = endpoint_slice: discovery::v1::EndpointSlice;
     }
-    flowcontrol with standard {
+    flowcontrol with builtin {
         FLOW_SCHEMAS = flow_schema: flowcontrol::v1::FlowSchema;
         PRIORITY_LEVELS = priority_level: flowcontrol::v1::PriorityLevelConfiguration;
     }

@@ -1,9 +1,9 @@
 //! What a node needs of the cluster: some resources whole, the pods that are bound to it, and what those refer to.
 //!
 //! One answer for everybody who must know: the authorizer (who may read a Secret), the feed of nodes without a replica, and
-//! the agent. A further kind that pods refer to is one more field of [`References`]; what comes with a claim: [`claims`].
+//! the agent. A further kind that pods refer to is one more field of [`References`]; what comes with a claim: [`pvcs`].
 
-pub mod claims;
+pub mod pvcs;
 
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@
 //! kubectl reads them for `explain`, and to compute strategic merge patches: without the patch marks it would send
 //! lists whole, and what was removed from them would stay. Documents are made on demand and kept by nobody here.
 
-mod custom;
+mod crd;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -151,7 +151,7 @@ impl Document {
                 self.worded(schema)
             } else if let Some(given) = self.given.get(&name).and_then(Schema::given) {
                 referred.insert(METADATA.to_owned());
-                if self.is_older { custom::older(given) } else { custom::newer(given) }
+                if self.is_older { crd::older(given) } else { crd::newer(given) }
             } else {
                 continue;
             };

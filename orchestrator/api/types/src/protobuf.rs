@@ -6,7 +6,7 @@ pub struct Truncated;
 
 /// What a field holds. Its type says how that is meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Raw<'a> {
+pub enum WireValue<'a> {
     /// An integer or a bool.
     Number(u64),
     /// The bits of a float.
@@ -25,17 +25,17 @@ impl<'a> Fields<'a> {
         Self(message)
     }
 
-    fn read(&mut self) -> Option<(u32, Raw<'a>)> {
+    fn read(&mut self) -> Option<(u32, WireValue<'a>)> {
         let tag = self.number()?;
         let number = u32::try_from(tag >> 3).ok().filter(|number| *number != 0)?;
         let raw = match tag & 7 {
-            0 => Raw::Number(self.number()?),
-            1 => Raw::Fixed(u64::from_le_bytes(*self.take(8)?.first_chunk()?)),
+            0 => WireValue::Number(self.number()?),
+            1 => WireValue::Fixed(u64::from_le_bytes(*self.take(8)?.first_chunk()?)),
             2 => {
                 let length = usize::try_from(self.number()?).ok()?;
-                Raw::Bytes(self.take(length)?)
+                WireValue::Bytes(self.take(length)?)
             }
-            5 => Raw::Fixed(u32::from_le_bytes(*self.take(4)?.first_chunk()?).into()),
+            5 => WireValue::Fixed(u32::from_le_bytes(*self.take(4)?.first_chunk()?).into()),
             // Groups, which Kubernetes has never used.
             _ => return None,
         };
@@ -63,7 +63,7 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Iterator for Fields<'a> {
-    type Item = Result<(u32, Raw<'a>), Truncated>;
+    type Item = Result<(u32, WireValue<'a>), Truncated>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {

@@ -6,17 +6,17 @@ use crate::kinds::resources;
 use crate::object::{at, i64_at, list_at, str_at};
 use crate::qos::{self, QosClass};
 use crate::quantity::{self, Quantity};
-use crate::requirements::{Amounts, Bound, held};
+use crate::requirements::{RequirementKind, ResourceAmounts, held};
 use crate::{GroupResource, ObjectKey, storage};
 
 /// Amounts that a quota can only count if every container says them.
-const SAID_BY_EACH: [(&str, Bound, &str); 6] = [
-    ("cpu", Bound::Requests, "cpu"),
-    ("limits.cpu", Bound::Limits, "cpu"),
-    ("limits.memory", Bound::Limits, "memory"),
-    ("memory", Bound::Requests, "memory"),
-    ("requests.cpu", Bound::Requests, "cpu"),
-    ("requests.memory", Bound::Requests, "memory"),
+const SAID_BY_EACH: [(&str, RequirementKind, &str); 6] = [
+    ("cpu", RequirementKind::Requests, "cpu"),
+    ("limits.cpu", RequirementKind::Limits, "cpu"),
+    ("limits.memory", RequirementKind::Limits, "memory"),
+    ("memory", RequirementKind::Requests, "memory"),
+    ("requests.cpu", RequirementKind::Requests, "cpu"),
+    ("requests.memory", RequirementKind::Requests, "memory"),
 ];
 /// Kinds that can be counted under their plain names too.
 const PLAIN_NAMES: [&str; 7] = [
@@ -34,10 +34,10 @@ const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
 
 /// What an object takes of a quota with this spec.
 #[must_use]
-pub fn taken(spec: &Value, resource: &GroupResource, object: &Value) -> Amounts {
-    let pod = (*resource == resources::PODS).then(|| Traits::of(at(object, &["spec"])));
+pub fn taken(spec: &Value, resource: &GroupResource, object: &Value) -> ResourceAmounts {
+    let pod = (*resource == resources::PODS).then(|| PodScopes::of(at(object, &["spec"])));
     if !counts(spec, pod.as_ref()) {
-        return Amounts::new();
+        return ResourceAmounts::new();
     }
     let hard = at(spec, &["hard"]);
     let mut taken = usage(resource, object);
@@ -47,7 +47,7 @@ pub fn taken(spec: &Value, resource: &GroupResource, object: &Value) -> Amounts 
 
 /// Whether a quota with these limits has to look at objects of a resource.
 #[must_use]
-pub fn concerns(hard: &Amounts, resource: &GroupResource) -> bool {
+pub fn concerns(hard: &ResourceAmounts, resource: &GroupResource) -> bool {
     if *resource == resources::PODS {
         return true;
     }
@@ -72,9 +72,9 @@ pub fn may_differ(resource: &GroupResource, old: &Value, new: &Value) -> bool {
 }
 
 /// What an object takes, under all names by which a quota may limit it.
-fn usage(resource: &GroupResource, object: &Value) -> Amounts {
+fn usage(resource: &GroupResource, object: &Value) -> ResourceAmounts {
     let one = Quantity::from_value(1);
-    let mut usage = Amounts::from([(format!("count/{resource}"), one)]);
+    let mut usage = ResourceAmounts::from([(format!("count/{resource}"), one)]);
     if *resource == resources::PODS {
         if !is_finished(object) {
             usage.extend(of_pod_spec(&held(object)));
@@ -103,10 +103,10 @@ fn usage(resource: &GroupResource, object: &Value) -> Amounts {
 }
 
 /// What a claim takes. Who takes a request back pays for what the driver may be giving already.
-fn of_claim(claim: &Value) -> Amounts {
+fn of_claim(claim: &Value) -> ResourceAmounts {
     let given = quantity::of(at(claim, &["status", "allocatedResources", "storage"]));
     let size = storage::requested(claim).max(given.unwrap_or(Quantity::ZERO));
-    let mut usage = Amounts::from([("requests.storage".to_owned(), size)]);
+    let mut usage = ResourceAmounts::from([("requests.storage".to_owned(), size)]);
     let class = storage::class_of(claim);
     if !class.is_empty() {
         usage.insert(format!("{class}{OF_CLASS}requests.storage"), size);
@@ -116,16 +116,16 @@ fn of_claim(claim: &Value) -> Amounts {
 }
 
 /// What a pod with this spec takes while it has not ended.
-fn of_pod_spec(spec: &Value) -> Amounts {
-    let mut usage = Amounts::from([("pods".to_owned(), Quantity::from_value(1))]);
-    for (name, amount) in Bound::Requests.of_pod(spec) {
+fn of_pod_spec(spec: &Value) -> ResourceAmounts {
+    let mut usage = ResourceAmounts::from([("pods".to_owned(), Quantity::from_value(1))]);
+    for (name, amount) in RequirementKind::Requests.of_pod(spec) {
         let standard = ["cpu", "memory", "ephemeral-storage"].contains(&name.as_str());
         if standard || name.starts_with("hugepages-") {
             usage.insert(name.clone(), amount);
         }
         usage.insert(format!("requests.{name}"), amount);
     }
-    for (name, amount) in Bound::Limits.of_pod(spec) {
+    for (name, amount) in RequirementKind::Limits.of_pod(spec) {
         usage.insert(format!("limits.{name}"), amount);
     }
     usage
@@ -137,7 +137,7 @@ fn is_finished(pod: &Value) -> bool {
 }
 
 /// What tells pods apart for the scopes of quotas.
-struct Traits {
+struct PodScopes {
     /// It ends by itself, at a deadline.
     terminating: bool,
     qos: QosClass,
@@ -147,7 +147,7 @@ struct Traits {
     looks_abroad: bool,
 }
 
-impl Traits {
+impl PodScopes {
     /// Of a pod with this spec.
     fn of(spec: &Value) -> Self {
         Self {
@@ -200,7 +200,7 @@ fn looks_abroad(affinity: &Value) -> bool {
 }
 
 /// Whether a quota with this spec counts an object: one with scopes counts pods only, and of them those in all its scopes.
-fn counts(quota: &Value, pod: Option<&Traits>) -> bool {
+fn counts(quota: &Value, pod: Option<&PodScopes>) -> bool {
     let scopes = list_at(quota, &["scopes"]);
     let expressions = list_at(quota, &["scopeSelector", "matchExpressions"]);
     match pod {
@@ -214,10 +214,10 @@ fn counts(quota: &Value, pod: Option<&Traits>) -> bool {
 
 /// What the containers of a pod have to say because a quota limits it, and do not: `cpu for: a,b; memory for: b`.
 #[must_use]
-pub fn unsaid(limited: &Amounts, spec: &Value) -> Option<String> {
+pub fn unsaid(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
     let containers =
         || list_at(spec, &["initContainers"]).iter().chain(list_at(spec, &["containers"]));
-    let lacks = |bound: Bound, name: &str| {
+    let lacks = |bound: RequirementKind, name: &str| {
         let lacking = containers().filter(|it| !bound.of_container(it).contains_key(name));
         let mut names: Vec<&str> = lacking.filter_map(|it| str_at(it, &["name"])).collect();
         names.sort_unstable();
@@ -234,7 +234,7 @@ pub fn unsaid(limited: &Amounts, spec: &Value) -> Option<String> {
 
 /// `a=1,b=2`: as messages about quotas list amounts.
 #[must_use]
-pub fn list(amounts: &Amounts) -> String {
+pub fn list(amounts: &ResourceAmounts) -> String {
     let each = amounts.iter().map(|(name, amount)| format!("{name}={amount}"));
     each.collect::<Vec<_>>().join(",")
 }
@@ -249,7 +249,7 @@ pub fn prefix(namespace: &str) -> String {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{Traits, counts, list, unsaid, usage};
+    use super::{PodScopes, counts, list, unsaid, usage};
     use crate::kinds::resources;
     use crate::requirements::amounts;
 
@@ -284,8 +284,8 @@ mod tests {
 
     #[test]
     fn a_quota_with_scopes_counts_the_pods_in_all_of_them() {
-        let best_effort = Traits::of(&json!({"containers": [{}]}));
-        let important = Traits::of(&json!({"containers": [{}], "priorityClassName": "high"}));
+        let best_effort = PodScopes::of(&json!({"containers": [{}]}));
+        let important = PodScopes::of(&json!({"containers": [{}], "priorityClassName": "high"}));
         let scoped = json!({"scopes": ["BestEffort", "NotTerminating"]});
         assert!(counts(&scoped, Some(&best_effort)) && !counts(&scoped, None));
         let selected = json!({"scopeSelector": {"matchExpressions": [

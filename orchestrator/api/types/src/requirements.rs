@@ -9,18 +9,18 @@ use crate::object::{at, child_mut, list_at, map_of};
 use crate::quantity::{self, Quantity};
 
 /// Amounts by the name of the resource.
-pub type Amounts = BTreeMap<String, Quantity>;
+pub type ResourceAmounts = BTreeMap<String, Quantity>;
 
 /// Which of the two a container's `resources` have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bound {
+pub enum RequirementKind {
     /// What it is sure to get.
     Requests,
     /// What it gets at the most.
     Limits,
 }
 
-impl Bound {
+impl RequirementKind {
     /// As in the field, and in the names of quotas.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -32,24 +32,24 @@ impl Bound {
 
     /// What one container says.
     #[must_use]
-    pub fn of_container(self, container: &Value) -> Amounts {
+    pub fn of_container(self, container: &Value) -> ResourceAmounts {
         amounts(at(container, &["resources", self.as_str()]))
     }
 
     /// What a pod with this spec has: its containers together or, where larger, what an init container has beside the sidecars
     /// started before it; plus its overhead. What the pod says as a whole takes the place of the sum.
     #[must_use]
-    pub fn of_pod(self, spec: &Value) -> Amounts {
-        let mut total = Amounts::new();
+    pub fn of_pod(self, spec: &Value) -> ResourceAmounts {
+        let mut total = ResourceAmounts::new();
         for container in list_at(spec, &["containers"]) {
             add(&mut total, self.of_container(container));
         }
-        let (mut sidecars, mut largest) = (Amounts::new(), Amounts::new());
+        let (mut sidecars, mut largest) = (ResourceAmounts::new(), ResourceAmounts::new());
         for container in list_at(spec, &["initContainers"]) {
             let mut beside = self.of_container(container);
             if container["restartPolicy"] == "Always" {
                 add(&mut sidecars, beside);
-                beside = Amounts::new();
+                beside = ResourceAmounts::new();
             }
             add(&mut beside, sidecars.clone());
             raise(&mut largest, beside);
@@ -79,7 +79,7 @@ pub fn held(pod: &Value) -> Cow<'_, Value> {
             let Some(status) = status.filter(|it| it["resources"] != container["resources"]) else {
                 continue;
             };
-            for bound in [Bound::Requests, Bound::Limits] {
+            for bound in [RequirementKind::Requests, RequirementKind::Limits] {
                 let wanted = bound.of_container(container);
                 for (name, has) in bound.of_container(status) {
                     if wanted.get(&name).is_some_and(|wanted| has > *wanted) {
@@ -95,19 +95,19 @@ pub fn held(pod: &Value) -> Cow<'_, Value> {
 
 /// The quantities of a map; what does not parse was refused before.
 #[must_use]
-pub fn amounts(map: &Value) -> Amounts {
+pub fn amounts(map: &Value) -> ResourceAmounts {
     let entries = map.as_object().into_iter().flatten();
     entries.filter_map(|(name, amount)| Some((name.clone(), quantity::of(amount)?))).collect()
 }
 
 /// Adds amounts to others.
-pub fn add(to: &mut Amounts, more: Amounts) {
+pub fn add(to: &mut ResourceAmounts, more: ResourceAmounts) {
     for (name, amount) in more {
         *to.entry(name).or_default() += amount;
     }
 }
 
-fn raise(to: &mut Amounts, at_least: Amounts) {
+fn raise(to: &mut ResourceAmounts, at_least: ResourceAmounts) {
     for (name, amount) in at_least {
         let present = to.entry(name).or_default();
         *present = amount.max(*present);
@@ -124,12 +124,12 @@ pub fn is_extended(resource: &str) -> bool {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::Bound;
+    use super::RequirementKind;
 
     #[test]
     fn a_pod_has_its_containers_together_or_its_largest_init_container() {
         let cpu = |amount: &str| json!({"resources": {"requests": {"cpu": amount}}});
-        let sum = |spec: &Value| Bound::Requests.of_pod(spec)["cpu"].to_string();
+        let sum = |spec: &Value| RequirementKind::Requests.of_pod(spec)["cpu"].to_string();
         assert_eq!(sum(&json!({"containers": [cpu("100m"), cpu("200m")]})), "300m");
         assert_eq!(sum(&json!({"containers": [cpu("100m")], "initContainers": [cpu("1")]})), "1");
         let mut sidecar = cpu("500m");
@@ -139,6 +139,6 @@ mod tests {
         assert_eq!(sum(&with_sidecar), "1500m");
         let overhead = json!({"containers": [cpu("100m")], "overhead": {"cpu": "50m"}});
         assert_eq!(sum(&overhead), "150m");
-        assert!(Bound::Limits.of_pod(&overhead).is_empty());
+        assert!(RequirementKind::Limits.of_pod(&overhead).is_empty());
     }
 }

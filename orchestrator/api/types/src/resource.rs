@@ -1,4 +1,4 @@
-//! What a kind of objects with a path is: its [`Definition`], and the [`Resource`]s in which it is served.
+//! What a kind of objects with a path is: its [`ResourceDefinition`], and the [`Resource`]s in which it is served.
 //!
 //! A definition holds everything that is particular to a kind; what handles requests reads it and matches on no name. The
 //! built-in ones are in [`crate::kinds`], a file for each. A custom kind is a definition like any other, made while the
@@ -10,11 +10,11 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::custom;
+use crate::crd;
 use crate::key::GroupResource;
 use crate::kind::{Kind, Name};
 use crate::names;
-use crate::schema::Mark;
+use crate::schema::MergeMarker;
 use crate::selector::Field;
 use crate::table::{self, Column};
 use crate::validation::Report;
@@ -179,7 +179,7 @@ pub enum Deletion {
 
 /// What somebody wants to know by an object that is not stored. Most are made, and answered in their status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Question {
+pub enum ReviewKind {
     /// Who they are.
     Identity,
     /// Whether they may do something.
@@ -207,7 +207,7 @@ pub struct Conversion {
 
 /// One version in which objects are served.
 #[derive(Debug, Clone)]
-pub struct Form {
+pub struct ServedVersion {
     /// What objects of this form are.
     pub kind: Arc<Kind>,
     /// `None` for the stored form.
@@ -231,13 +231,13 @@ pub struct Names {
 
 /// Everything that is particular to a kind of objects that have a path.
 #[derive(Clone)]
-pub struct Definition {
+pub struct ResourceDefinition {
     /// What they are called.
     pub names: Names,
     /// Where they are.
     pub scope: Scope,
     /// In which versions they are served, the stored one first.
-    pub forms: Vec<Form>,
+    pub forms: Vec<ServedVersion>,
     /// What can be asked of them.
     pub verbs: &'static [Verb],
     /// What stands below them.
@@ -245,7 +245,7 @@ pub struct Definition {
     /// How deletions go.
     pub deletion: Deletion,
     /// What its objects ask; `None`: they are stored.
-    pub question: Option<Question>,
+    pub question: Option<ReviewKind>,
     /// Whether an update may leave out the resourceVersion.
     pub unconditional_update: bool,
     /// Whether a deletion is answered with the object instead of a Status.
@@ -253,14 +253,14 @@ pub struct Definition {
     /// Whether `metadata.generation` counts the changes that somebody has to act upon.
     pub counts_generations: bool,
     /// How strategic merge patches treat lists of its types.
-    pub merge_marks: &'static [Mark],
+    pub merge_marks: &'static [MergeMarker],
     /// What its values mean.
     pub rules: Arc<dyn Rules>,
     /// What more there is to say of a version of a custom kind.
-    pub custom: Option<Arc<custom::Version>>,
+    pub custom: Option<Arc<crd::Version>>,
 }
 
-impl Definition {
+impl ResourceDefinition {
     /// Namespaced objects that are only data, in the one version v1.
     #[must_use]
     pub fn new(resource: GroupResource, kind: &'static str, rules: impl Rules + 'static) -> Self {
@@ -279,7 +279,7 @@ impl Definition {
         Self {
             names: Names { resource, singular, short: Vec::new(), categories: Vec::new() },
             scope: Scope::Namespaced,
-            forms: vec![Form { kind, conversion: None, fields: Vec::new() }],
+            forms: vec![ServedVersion { kind, conversion: None, fields: Vec::new() }],
             verbs: Verb::ALL,
             subresources: Vec::new(),
             deletion: Deletion::Immediate,
@@ -295,12 +295,12 @@ impl Definition {
 
     /// Objects that ask something, and can only be made.
     #[must_use]
-    pub fn question(resource: GroupResource, kind: &'static str, question: Question) -> Self {
+    pub fn question(resource: GroupResource, kind: &'static str, question: ReviewKind) -> Self {
         Self {
             scope: Scope::Cluster,
             verbs: &[Verb::Create],
             question: Some(question),
-            ..Self::new(resource, kind, Plain)
+            ..Self::new(resource, kind, DefaultRules)
         }
     }
 
@@ -313,7 +313,7 @@ impl Definition {
     ) -> Self {
         Self {
             verbs: &[Verb::Get, Verb::List],
-            question: Some(Question::Usage),
+            question: Some(ReviewKind::Usage),
             ..Self::of(resource, Kind::built_in("metrics.k8s.io", "v1beta1", kind), rules)
         }
     }
@@ -346,7 +346,7 @@ impl Definition {
     }
 }
 
-impl fmt::Debug for Definition {
+impl fmt::Debug for ResourceDefinition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.names.resource)
     }
@@ -418,15 +418,15 @@ pub trait Rules: Send + Sync {
 
 /// Rules of a kind that is only data.
 #[derive(Debug, Clone, Copy)]
-pub struct Plain;
+pub struct DefaultRules;
 
-impl Rules for Plain {}
+impl Rules for DefaultRules {}
 
 /// A kind as it is served in one version.
 #[derive(Clone)]
 pub struct Resource {
     /// What it is.
-    pub definition: Arc<Definition>,
+    pub definition: Arc<ResourceDefinition>,
     /// What its objects say that they are.
     pub kind: Arc<Kind>,
     /// Group and plural name in its paths.
@@ -437,8 +437,8 @@ pub struct Resource {
 impl Resource {
     /// All versions of a kind, the stored one first.
     #[must_use]
-    pub fn all_of(definition: &Arc<Definition>) -> Vec<Arc<Self>> {
-        let served = |(form, it): (usize, &Form)| {
+    pub fn all_of(definition: &Arc<ResourceDefinition>) -> Vec<Arc<Self>> {
+        let served = |(form, it): (usize, &ServedVersion)| {
             let resource = definition.names.resource.resource.clone();
             let names = GroupResource { group: it.kind.group.clone(), resource };
             let (definition, kind) = (Arc::clone(definition), Arc::clone(&it.kind));

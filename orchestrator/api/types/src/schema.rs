@@ -10,17 +10,17 @@
 //! `structural` makes of that, and a wrong type in them is left to validation.
 
 mod compile;
+mod crd;
 mod cursor;
-mod custom;
 mod decode;
+pub mod decoded_size;
 mod merge;
-mod owners;
+mod ownership;
 mod protobuf;
 pub(crate) mod structural;
 mod tree;
 mod unknown_fields;
-pub mod weight;
-mod zeros;
+mod zero_values;
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -32,19 +32,19 @@ use serde_json::Value;
 
 pub use cursor::{Cursor, Strategy};
 pub use decode::{DecodeError, Decoded, FieldValidation, check, decode};
-pub use merge::{Mark, Merge};
-pub use owners::{ItemKey, Parts};
+pub use merge::{Merge, MergeMarker};
+pub use ownership::{Granularity, ItemKey};
 pub use protobuf::{ProtobufError, read_protobuf};
 pub use unknown_fields::UnknownFields;
-pub use zeros::without_zeros;
+pub use zero_values::without_zeros;
 
-pub(crate) use decode::custom::prune;
+pub(crate) use decode::custom_resource::prune;
 pub(crate) use merge::{SET, by, merge_of, retain, retaining};
-pub(crate) use owners::mark;
+pub(crate) use ownership::mark;
 
-use custom::Custom;
+use crd::CrdSchema;
 use structural::Node;
-use tree::{Shape, Tree};
+use tree::{FieldType, Tree};
 
 /// The fields of a kind. Cheap to clone.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ pub struct Schema(Source);
 enum Source {
     /// A definition of the build script's.
     BuiltIn(Arc<str>),
-    Custom(Arc<Custom>),
+    Custom(Arc<CrdSchema>),
 }
 
 /// A file of the build script's.
@@ -74,7 +74,7 @@ impl Schema {
     /// An OpenAPI v3 schema with everything in its place (without references), as custom kinds have it. Metadata is added.
     #[must_use]
     pub fn custom(definition: String, schema: impl Borrow<Value>) -> Self {
-        Self(Source::Custom(Arc::new(Custom::new(definition, schema.borrow()))))
+        Self(Source::Custom(Arc::new(CrdSchema::new(definition, schema.borrow()))))
     }
 
     /// Whether somebody has given it.
@@ -100,7 +100,7 @@ impl Schema {
 
     /// What was given for a custom kind, read anew.
     pub(crate) fn given(&self) -> Option<Value> {
-        self.as_custom().map(Custom::given)
+        self.as_custom().map(CrdSchema::given)
     }
 
     /// What a custom kind says of whole objects.
@@ -108,7 +108,7 @@ impl Schema {
         self.as_custom().map(|custom| &custom.compiled().structure)
     }
 
-    fn as_custom(&self) -> Option<&Custom> {
+    fn as_custom(&self) -> Option<&CrdSchema> {
         match &self.0 {
             Source::BuiltIn(_) => None,
             Source::Custom(custom) => Some(custom),
@@ -122,7 +122,7 @@ impl Schema {
         }
     }
 
-    fn root(&self) -> &Shape {
+    fn root(&self) -> &FieldType {
         match &self.0 {
             Source::BuiltIn(definition) => Tree::built_in().root(definition),
             Source::Custom(custom) => &custom.compiled().root,
@@ -137,6 +137,6 @@ impl fmt::Debug for Schema {
 }
 
 #[cfg(test)]
-mod agreement;
+mod consistency_tests;
 #[cfg(test)]
 mod workload_fields;

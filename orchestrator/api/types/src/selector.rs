@@ -2,7 +2,7 @@
 
 mod field;
 mod label;
-mod label_text;
+mod label_parser;
 
 pub use field::{Field, FieldSelector};
 pub use label::{LabelSelector, Operator, Requirement};

@@ -1,6 +1,6 @@
 //! One call of the API, as data.
 //!
-//! Controllers plan steps, and the parts of a node make them; `podium_api::calls` carries them out through the same pipeline
+//! Controllers plan steps, and the parts of a node make them; `podium_api::step_executor` carries them out through the same pipeline
 //! that serves every other client, so validation, admission and the authorizer see them all.
 
 use serde_json::Value;

@@ -6,11 +6,11 @@
 use serde_json::{Map, Value};
 
 use crate::object::{self, at, map_of, metadata_mut};
-use crate::resource::Definition;
+use crate::resource::ResourceDefinition;
 use crate::schema::without_zeros;
 
 /// Brings a new object into its first state: no status but the initial one, generation 1.
-pub fn prepare_create(definition: &Definition, object: &mut Value) {
+pub fn prepare_create(definition: &ResourceDefinition, object: &mut Value) {
     let first = definition.counts_generations.then(|| 1.into());
     object::set_metadata(object, "generation", first);
     definition.rules.prepare_create(object);
@@ -19,7 +19,7 @@ pub fn prepare_create(definition: &Definition, object: &mut Value) {
 /// Combines a changed object with the stored one: on the main path (`None`) the status is kept, on `Some("status")` all but
 /// the status. What other parts say is known by the rules of the kind.
 pub fn prepare_update(
-    definition: &Definition,
+    definition: &ResourceDefinition,
     new: &mut Value,
     old: &Value,
     subresource: Option<&str>,
@@ -35,7 +35,7 @@ pub fn prepare_update(
     }
 }
 
-fn update_main(definition: &Definition, new: &mut Value, old: &Value) {
+fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
     if definition.has_status() {
         keep(map_of(new), old, "status");
     }

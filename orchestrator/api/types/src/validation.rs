@@ -18,7 +18,7 @@ use std::fmt;
 use serde_json::Value;
 
 use crate::kind::Kind;
-use crate::resource::Definition;
+use crate::resource::ResourceDefinition;
 
 pub use report::{Path, Report};
 pub(crate) use report::{entries, items, text};
@@ -75,7 +75,7 @@ impl fmt::Display for Cause {
 
 /// What speaks against making this object.
 #[must_use]
-pub fn create(definition: &Definition, object: &Value) -> Vec<Cause> {
+pub fn create(definition: &ResourceDefinition, object: &Value) -> Vec<Cause> {
     let mut report = Report::default();
     metadata::create(&mut report, definition, object);
     definition.rules.validate(&mut report, object, None);
@@ -84,7 +84,7 @@ pub fn create(definition: &Definition, object: &Value) -> Vec<Cause> {
 
 /// What speaks against this object in the place of the stored one.
 #[must_use]
-pub fn update(definition: &Definition, new: &Value, old: &Value) -> Vec<Cause> {
+pub fn update(definition: &ResourceDefinition, new: &Value, old: &Value) -> Vec<Cause> {
     let mut report = Report::default();
     metadata::update(&mut report, new, old);
     definition.rules.validate(&mut report, new, Some(old));
@@ -93,7 +93,12 @@ pub fn update(definition: &Definition, new: &Value, old: &Value) -> Vec<Cause> {
 
 /// What speaks against this object in the place of the stored one, of which a part was written: `status`, `approval`.
 #[must_use]
-pub fn update_part(definition: &Definition, part: &str, new: &Value, old: &Value) -> Vec<Cause> {
+pub fn update_part(
+    definition: &ResourceDefinition,
+    part: &str,
+    new: &Value,
+    old: &Value,
+) -> Vec<Cause> {
     let mut report = Report::default();
     metadata::update(&mut report, new, old);
     if part == "status" {

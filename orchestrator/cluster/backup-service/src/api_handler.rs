@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt as _};
 use podium_api::Status;
-use podium_api::http::{BackupAnswer, BackupRequest};
+use podium_api::http::{BackupRequest, BackupResponse};
 use podium_api::machines::ImageBody;
 use podium_backup::{Key, Writer, archive, wire};
 use podium_store::{Guard, Operation, StoreHandle as _, TRANSACTION_LIMIT_BYTES};
@@ -18,9 +18,9 @@ use tokio::sync::mpsc;
 use super::{Backups, KEY, key, restore};
 
 /// See the module.
-pub struct Desk(pub Arc<Backups>);
+pub struct BackupHandler(pub Arc<Backups>);
 
-impl podium_api::http::Backups for Desk {
+impl podium_api::http::Backups for BackupHandler {
     fn place(&self) -> (&'static str, &'static str) {
         (wire::PATH, wire::ABOUT)
     }
@@ -28,11 +28,11 @@ impl podium_api::http::Backups for Desk {
     fn answer<'a>(
         &'a self,
         request: BackupRequest<'a>,
-    ) -> BoxFuture<'a, Result<BackupAnswer, Status>> {
+    ) -> BoxFuture<'a, Result<BackupResponse, Status>> {
         Box::pin(async move {
             let answer = match (request.method, request.path) {
-                ("GET", wire::ARCHIVE) => self.archive().await.map(BackupAnswer::Stream),
-                _ => self.document(request).await.map(BackupAnswer::Document),
+                ("GET", wire::ARCHIVE) => self.archive().await.map(BackupResponse::Stream),
+                _ => self.document(request).await.map(BackupResponse::Document),
             };
             answer.map_err(|error| match error.downcast_ref() {
                 Some(of_store) => Status::from_store(of_store),
@@ -42,7 +42,7 @@ impl podium_api::http::Backups for Desk {
     }
 }
 
-impl Desk {
+impl BackupHandler {
     async fn document(&self, request: BackupRequest<'_>) -> anyhow::Result<Value> {
         let (backups, BackupRequest { method, path, about, body }) = (&*self.0, request);
         match (method, path) {

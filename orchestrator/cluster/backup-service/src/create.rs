@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use podium_backup::format::{Root, Volume};
-use podium_backup::wire::{Answer, Ask, FRAME_BYTES, Piece};
+use podium_backup::format::{BackupManifest, Volume};
+use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse, VolumeChunk};
 use podium_backup::{BackupError, Index, Writer};
 use podium_peer::frame;
 use podium_store::View;
@@ -20,7 +20,11 @@ const PART_PATIENCE: Duration = Duration::from_secs(1);
 
 impl Backups {
     /// Writes all of a backup but its root.
-    pub(super) async fn take(&self, writer: &mut Writer<'_>, view: View) -> anyhow::Result<Root> {
+    pub(super) async fn take(
+        &self,
+        writer: &mut Writer<'_>,
+        view: View,
+    ) -> anyhow::Result<BackupManifest> {
         let sources = snapshots::sources(&view);
         let mut root = self.take_state(writer, view).await?;
         let _alone = self.snapshots.lock().await;
@@ -47,12 +51,12 @@ impl Backups {
         &self,
         writer: &mut Writer<'_>,
         view: View,
-    ) -> anyhow::Result<Root> {
-        let mut root = Root {
+    ) -> anyhow::Result<BackupManifest> {
+        let mut root = BackupManifest {
             taken: self.pipeline.now().wall.as_second(),
             revision: view.revision().0,
             settings: self.settings.clone(),
-            ..Root::default()
+            ..BackupManifest::default()
         };
         let mut last = String::new();
         let records = std::iter::from_fn(move || {
@@ -71,7 +75,9 @@ impl Backups {
     ) -> anyhow::Result<Volume> {
         let (node, name) = self.snapshot(source).await?;
         let taken = self.pipeline.now().wall.as_second();
-        let (mut session, Answer::Size(bytes)) = self.ask(&node, &Ask::Give(name)).await? else {
+        let (mut session, MachineResponse::Size(bytes)) =
+            self.ask(&node, &MachineRequest::Give(name)).await?
+        else {
             bail!("{node} does not give it");
         };
         ensure!(bytes <= source.bytes_max, "{node} says that it has {bytes} bytes");
@@ -84,13 +90,13 @@ impl Backups {
                 .saturating_sub(asked.elapsed())
                 .min(PATIENCE);
             match piece.with_context(|| node.clone())? {
-                Piece::Bytes(at, data) => {
+                VolumeChunk::Bytes(at, data) => {
                     let fits = at < bytes && data.len() as u64 <= bytes.saturating_sub(at);
                     ensure!(fits, "{node} gives bytes behind its end");
                     writer.part(&mut index, at, data).await?;
                 }
-                Piece::End => break,
-                Piece::Failed(why) => bail!("{node} cannot read it: {why:.300}"),
+                VolumeChunk::End => break,
+                VolumeChunk::Failed(why) => bail!("{node} cannot read it: {why:.300}"),
             }
         }
         Ok(writer.volume(index, Volume { bytes, taken, ..source.volume.clone() }).await?)

@@ -6,8 +6,8 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use podium_backup::Writer;
-use podium_backup::schedule::Ending;
-use podium_backup::wire::{Answer, Ask, Copy, Digest};
+use podium_backup::schedule::JobOutcome;
+use podium_backup::wire::{Digest, MachineRequest, MachineResponse, WorkerCopy};
 use podium_peer::frame;
 use podium_store::{StoreHandle as _, View};
 use podium_types::kind::resources;
@@ -22,11 +22,11 @@ const AT_ONCE: usize = 16;
 const LIMIT: Duration = Duration::from_secs(600);
 
 impl Backups {
-    pub(super) async fn supply_workers(&self) -> anyhow::Result<Ending> {
+    pub(super) async fn supply_workers(&self) -> anyhow::Result<JobOutcome> {
         let view = self.store.read().await?;
         let (key, workers) = (key(&view)?, workers(&view));
         if workers.is_empty() {
-            return Ok(Ending::Done("the cluster has no workers".to_owned()));
+            return Ok(JobOutcome::Done("the cluster has no workers".to_owned()));
         }
         let (sink, mut sealed) = mpsc::channel::<Vec<u8>>(1);
         let write = async {
@@ -47,7 +47,10 @@ impl Backups {
         };
         let (name, (entries, digests)) = tokio::join!(write, collect);
         let (name, count) = (name?, workers.len());
-        let ask = Ask::Keep(Copy { ticket: Digest::of(&key.ticket()), entries: digests });
+        let ask = MachineRequest::Keep(WorkerCopy {
+            ticket: Digest::of(&key.ticket()),
+            entries: digests,
+        });
         let (ask, entries) = (&ask, &entries[..]);
         let supply = |worker: String| async move {
             let supplied = tokio::time::timeout(LIMIT, self.supply(&worker, ask, entries)).await;
@@ -58,13 +61,18 @@ impl Backups {
         let failed: Vec<String> = ended.filter_map(std::future::ready).collect().await;
         let words = format!("{} of {count} workers have {name}", count - failed.len());
         Ok(match failed.first() {
-            None => Ending::Done(words),
-            Some(first) => Ending::Partly(format!("{words}; {first}")),
+            None => JobOutcome::Done(words),
+            Some(first) => JobOutcome::Partly(format!("{words}; {first}")),
         })
     }
 
-    async fn supply(&self, worker: &str, ask: &Ask, entries: &[Bytes]) -> anyhow::Result<()> {
-        let (mut session, Answer::Wanted(wanted)) = self.ask(worker, ask).await? else {
+    async fn supply(
+        &self,
+        worker: &str,
+        ask: &MachineRequest,
+        entries: &[Bytes],
+    ) -> anyhow::Result<()> {
+        let (mut session, MachineResponse::Wanted(wanted)) = self.ask(worker, ask).await? else {
             bail!("it does not say what it lacks");
         };
         ensure!(wanted.len() <= entries.len(), "it wants more than there is");
@@ -72,7 +80,10 @@ impl Backups {
             let entry = entries.get(place as usize).context("it wants what there is not")?;
             frame::say(&mut session, entry, PATIENCE).await?;
         }
-        ensure!(hear(&mut session, PATIENCE).await? == Answer::Done, "it does not keep it");
+        ensure!(
+            hear(&mut session, PATIENCE).await? == MachineResponse::Done,
+            "it does not keep it"
+        );
         Ok(())
     }
 }

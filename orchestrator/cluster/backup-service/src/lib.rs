@@ -32,9 +32,9 @@ use anyhow::{Context as _, bail};
 use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::machines::MachineStreams;
 use podium_api::streams::{Reader, Writer};
-use podium_api::{Pipeline, Status, User, calls};
+use podium_api::{Pipeline, Status, User, step_executor};
 use podium_backup::Key;
-use podium_backup::wire::{Answer, Ask, FRAME_BYTES};
+use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse};
 use podium_control_plane::RaftStore;
 use podium_peer::frame;
 use podium_store::View;
@@ -42,11 +42,11 @@ use podium_types::kinds::podium::backup_plan::{self, BackupPlan};
 use podium_types::{GroupResource, ObjectKey, Step};
 use serde::de::DeserializeOwned;
 
-pub use api_handler::Desk;
+pub use api_handler::BackupHandler;
 pub use metrics::write as write_metrics;
-pub use node_handler::Holder;
+pub use node_handler::BackupAgent;
 pub use restore::unless_restoring;
-pub use worker_copy::Spare;
+pub use worker_copy::WorkerCopyStore;
 
 /// Where the key is kept: outside of `/registry/`, so that who may read Secrets cannot read the authority's key in a backup.
 const KEY: &str = "/podium/backup-key";
@@ -77,11 +77,15 @@ type Session = tokio::io::Join<Reader, Writer>;
 
 impl Backups {
     async fn call(&self, step: Step) -> Result<u64, Status> {
-        calls::make(&self.pipeline, &User::system("backup"), step).await
+        step_executor::make(&self.pipeline, &User::system("backup"), step).await
     }
 
     /// Asks a machine, and gives its first answer.
-    async fn ask(&self, machine: &str, ask: &Ask) -> anyhow::Result<(Session, Answer)> {
+    async fn ask(
+        &self,
+        machine: &str,
+        ask: &MachineRequest,
+    ) -> anyhow::Result<(Session, MachineResponse)> {
         let mut session = self.reach(machine).await?;
         frame::say(&mut session, ask, PATIENCE).await?;
         let answer = hear(&mut session, PATIENCE).await?;
@@ -96,9 +100,9 @@ impl Backups {
 }
 
 /// A refusal is an error.
-async fn hear(session: &mut Session, patience: Duration) -> anyhow::Result<Answer> {
+async fn hear(session: &mut Session, patience: Duration) -> anyhow::Result<MachineResponse> {
     match frame::hear(session, FRAME_BYTES, patience).await? {
-        Answer::Refused(why) => bail!("{why:.300}"),
+        MachineResponse::Refused(why) => bail!("{why:.300}"),
         answer => Ok(answer),
     }
 }

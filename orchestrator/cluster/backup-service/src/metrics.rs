@@ -1,14 +1,14 @@
 //! The status of the BackupPlan, for Prometheus. Every voter says it, and nothing without a plan.
 
 use podium_store::View;
-use podium_telemetry::Page;
+use podium_telemetry::Exposition;
 use podium_types::kinds::podium::backup_plan::CONDITIONS;
 
 /// In the order of [`CONDITIONS`].
 const TASKS: [&str; 3] = ["backup", "rehearsal", "workers"];
 
 /// See the module.
-pub fn write(page: &mut Page, state: &View) {
+pub fn write(page: &mut Exposition, state: &View) {
     let Some(plan) = super::plan_of(state) else { return };
     let status = plan.status;
     page.gauge("podium_backup_ok", "Whether the last attempt has done all that it should.");

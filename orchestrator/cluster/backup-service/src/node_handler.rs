@@ -7,14 +7,14 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use podium_api::streams::Connection;
 use podium_backup::format::CHUNK_BYTES;
-use podium_backup::wire::{Answer, Ask, FRAME_BYTES, File, Piece};
-use podium_disks::{Disks, Order};
+use podium_backup::wire::{FRAME_BYTES, File, MachineRequest, MachineResponse, VolumeChunk};
+use podium_disks::{Disks, FileSpec};
 use podium_peer::frame;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::{PATIENCE, Spare};
+use super::{PATIENCE, WorkerCopyStore};
 
 /// Between this part and the session.
 const BUFFER_BYTES: usize = 128 * 1024;
@@ -22,13 +22,13 @@ const BUFFER_BYTES: usize = 128 * 1024;
 const VOTER_PATIENCE: std::time::Duration = std::time::Duration::from_secs(600);
 
 /// See the module.
-pub struct Holder {
+pub struct BackupAgent {
     pub disks: Arc<Disks>,
-    pub spare: Arc<Spare>,
+    pub spare: Arc<WorkerCopyStore>,
 }
 
-impl Holder {
-    /// One session, for one [`Ask`].
+impl BackupAgent {
+    /// One session, for one [`MachineRequest`].
     pub fn connect(self: &Arc<Self>) -> Connection {
         let ((mut own, other), holder) = (tokio::io::duplex(BUFFER_BYTES), Arc::clone(self));
         tokio::spawn(async move {
@@ -36,7 +36,8 @@ impl Holder {
                 tracing::warn!("what a backup has asked for is not done: {error:#}");
                 // Who is gone needs no reason.
                 let _ =
-                    frame::say(&mut own, &Answer::Refused(format!("{error:#}")), PATIENCE).await;
+                    frame::say(&mut own, &MachineResponse::Refused(format!("{error:#}")), PATIENCE)
+                        .await;
             }
         });
         let (reader, writer) = tokio::io::split(other);
@@ -47,27 +48,27 @@ impl Holder {
         // A voter that only wants to know whether this machine is there says nothing.
         let Ok(ask) = frame::hear(session, FRAME_BYTES, PATIENCE).await else { return Ok(()) };
         match ask {
-            Ask::Give(name) => return self.give(session, name).await,
-            Ask::Take(file) => self.take(session, file).await?,
-            Ask::Keep(copy) => self.spare.keep(session, copy).await?,
+            MachineRequest::Give(name) => return self.give(session, name).await,
+            MachineRequest::Take(file) => self.take(session, file).await?,
+            MachineRequest::Keep(copy) => self.spare.keep(session, copy).await?,
         }
-        Ok(frame::say(session, &Answer::Done, PATIENCE).await?)
+        Ok(frame::say(session, &MachineResponse::Done, PATIENCE).await?)
     }
 
     async fn give(&self, session: &mut DuplexStream, name: String) -> anyhow::Result<()> {
         let disks = Arc::clone(&self.disks);
         let opened = spawn_blocking(move || disks.read_snapshot(&name, CHUNK_BYTES as u64));
         let (bytes, mut parts) = opened.await??;
-        frame::say(session, &Answer::Size(bytes), PATIENCE).await?;
+        frame::say(session, &MachineResponse::Size(bytes), PATIENCE).await?;
         loop {
             let read = spawn_blocking(move || (parts.next().map(|it| it.map(piece)), parts));
             let next;
             (next, parts) = read.await?;
             let next = next
-                .unwrap_or_else(|| Ok(Piece::End))
-                .unwrap_or_else(|it| Piece::Failed(it.to_string()));
+                .unwrap_or_else(|| Ok(VolumeChunk::End))
+                .unwrap_or_else(|it| VolumeChunk::Failed(it.to_string()));
             frame::say(session, &next, VOTER_PATIENCE).await?;
-            if !matches!(next, Piece::Bytes(..)) {
+            if !matches!(next, VolumeChunk::Bytes(..)) {
                 return Ok(());
             }
         }
@@ -82,21 +83,26 @@ impl Holder {
             // They are asked for once it is known that the file is not there, and that there is room for it.
             let _ = want.take().map(|want| want.send(()));
             match coming.blocking_recv() {
-                Some(Piece::Bytes(at, data)) => Some(Ok((at, data))),
-                Some(Piece::End) => None,
-                Some(Piece::Failed(_)) | None => Some(Err(io::ErrorKind::UnexpectedEof.into())),
+                Some(VolumeChunk::Bytes(at, data)) => Some(Ok((at, data))),
+                Some(VolumeChunk::End) => None,
+                Some(VolumeChunk::Failed(_)) | None => {
+                    Some(Err(io::ErrorKind::UnexpectedEof.into()))
+                }
             }
         });
         let filled = spawn_blocking(move || {
             let File { name, bytes, block, snapshot, disk } = &file;
             let (bytes, block, snapshot) = (*bytes, *block, *snapshot);
-            disks.fill(&Order { name, bytes, block, snapshot, disk, ..Order::default() }, parts)
+            disks.fill(
+                &FileSpec { name, bytes, block, snapshot, disk, ..FileSpec::default() },
+                parts,
+            )
         });
         if wanted.await.is_ok() {
-            frame::say(session, &Answer::Go, PATIENCE).await?;
+            frame::say(session, &MachineResponse::Go, PATIENCE).await?;
             loop {
-                let piece: Piece = frame::hear(session, FRAME_BYTES, VOTER_PATIENCE).await?;
-                let is_last = !matches!(piece, Piece::Bytes(..));
+                let piece: VolumeChunk = frame::hear(session, FRAME_BYTES, VOTER_PATIENCE).await?;
+                let is_last = !matches!(piece, VolumeChunk::Bytes(..));
                 if pieces.send(piece).await.is_err() || is_last {
                     break;
                 }
@@ -107,6 +113,9 @@ impl Holder {
 }
 
 /// Zeroes are said too, so that the voter hears that this machine is at work.
-fn piece((at, data): (u64, Vec<u8>)) -> Piece {
-    Piece::Bytes(at, if data.iter().all(|byte| *byte == 0) { Bytes::new() } else { data.into() })
+fn piece((at, data): (u64, Vec<u8>)) -> VolumeChunk {
+    VolumeChunk::Bytes(
+        at,
+        if data.iter().all(|byte| *byte == 0) { Bytes::new() } else { data.into() },
+    )
 }

@@ -13,15 +13,15 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
-use podium_backup::format::Root;
-use podium_backup::schedule::{self, Ending, Job, Next};
+use podium_backup::format::BackupManifest;
+use podium_backup::schedule::{self, Job, JobOutcome, NextAction};
 use podium_backup::{Bucket, Key, Reader, Writer, surplus};
 use podium_node_common::http_client;
-use podium_store::{Standing, StoreHandle, View};
+use podium_store::{LeaderState, StoreHandle, View};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::BackupPlan;
 use podium_types::{ObjectKey, Step, namespace};
-use podium_uplink::follow::Follower;
+use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -52,8 +52,8 @@ impl Backups {
         })
     }
 
-    async fn lead(&self, standing: Standing) {
-        let mut follower = Follower::new(self.store.clone(), plan_key().storage_key());
+    async fn lead(&self, standing: LeaderState) {
+        let mut follower = Informer::new(self.store.clone(), plan_key().storage_key());
         follower.next().await;
         self.tidy().await;
         loop {
@@ -69,15 +69,15 @@ impl Backups {
     }
 
     /// Does a job if one is due. Gives how long there is nothing to do, unless the plan changes.
-    async fn step(&self, standing: Standing) -> anyhow::Result<Option<Duration>> {
+    async fn step(&self, standing: LeaderState) -> anyhow::Result<Option<Duration>> {
         if plan_of(&self.store.local()).is_none() {
             return Ok(None);
         }
         let Some(plan) = plan_of(&self.confirm(standing).await?) else { return Ok(None) };
         let now = self.pipeline.now().wall;
         let job = match schedule::next(&plan, now) {
-            Next::Do(job) => job,
-            Next::Wait(until) => {
+            NextAction::Do(job) => job,
+            NextAction::Wait(until) => {
                 return Ok(until.map(|until| until.duration_since(now).unsigned_abs().min(LOOK)));
             }
         };
@@ -93,7 +93,7 @@ impl Backups {
             Job::Rehearsal => self.rehearse(&plan).await,
             Job::Workers => self.supply_workers().await,
         };
-        let ending = ended.unwrap_or_else(|error| Ending::Failed(format!("{error:#}")));
+        let ending = ended.unwrap_or_else(|error| JobOutcome::Failed(format!("{error:#}")));
         tracing::info!(?job, ?ending, "the BackupPlan was followed");
         let mut status = schedule::after(&plan, job, &ending, self.pipeline.now().wall);
         status.latest = latest.unwrap_or(status.latest);
@@ -103,7 +103,7 @@ impl Backups {
     }
 
     /// The state, if this member still leads the term.
-    async fn confirm(&self, standing: Standing) -> anyhow::Result<View> {
+    async fn confirm(&self, standing: LeaderState) -> anyhow::Result<View> {
         let view = self.store.read().await?;
         ensure!(self.store.standing() == standing, "another machine leads");
         Ok(view)
@@ -113,7 +113,7 @@ impl Backups {
         &self,
         plan: &BackupPlan,
         status: Value,
-        standing: Standing,
+        standing: LeaderState,
     ) -> anyhow::Result<()> {
         self.confirm(standing).await?;
         let patch = json!({"metadata": {"uid": plan.metadata.uid}, "status": status});
@@ -124,9 +124,9 @@ impl Backups {
     async fn back_up(
         &self,
         plan: &BackupPlan,
-        standing: Standing,
+        standing: LeaderState,
         latest: &mut Option<String>,
-    ) -> anyhow::Result<Ending> {
+    ) -> anyhow::Result<JobOutcome> {
         let (key, bucket) = self.bucket(plan)?;
         let (reader, mut writer) =
             (Reader { key: &key, shelf: &bucket }, Writer::new(&key, &bucket));
@@ -150,9 +150,11 @@ impl Backups {
                 self.prune(reader, &bucket, (&root.name(), plan.spec.keep), standing).await,
                 root.failed.is_empty(),
             ) {
-                (Ok(()), true) => Ending::Done(words),
-                (Ok(()), false) => Ending::Partly(words),
-                (Err(error), _) => Ending::Partly(format!("old backups stay: {error:#}; {words}")),
+                (Ok(()), true) => JobOutcome::Done(words),
+                (Ok(()), false) => JobOutcome::Partly(words),
+                (Err(error), _) => {
+                    JobOutcome::Partly(format!("old backups stay: {error:#}; {words}"))
+                }
             },
         )
     }
@@ -162,7 +164,7 @@ impl Backups {
         reader: Reader<'_>,
         bucket: &Bucket,
         (own, keep): (&str, usize),
-        standing: Standing,
+        standing: LeaderState,
     ) -> anyhow::Result<()> {
         for names in surplus(reader, own, keep).await? {
             for some in names.chunks(REMOVED_AT_ONCE) {
@@ -174,7 +176,7 @@ impl Backups {
         Ok(())
     }
 
-    async fn rehearse(&self, plan: &BackupPlan) -> anyhow::Result<Ending> {
+    async fn rehearse(&self, plan: &BackupPlan) -> anyhow::Result<JobOutcome> {
         let (key, bucket) = self.bucket(plan)?;
         let reader = Reader { key: &key, shelf: &bucket };
         // By its name: a bucket that has lost the latest must not get away with an older one.
@@ -182,7 +184,7 @@ impl Backups {
         let root = reader.root(name).await?;
         let read = reader.rehearse(&root).await.with_context(|| root.name())?;
         let (name, volumes, mebibytes) = (root.name(), root.volumes.len(), read.bytes >> 20);
-        Ok(Ending::Done(format!(
+        Ok(JobOutcome::Done(format!(
             "{name} can be restored: {} records, and {mebibytes} MiB of {volumes} volumes",
             read.records
         )))
@@ -207,7 +209,7 @@ impl Backups {
     }
 }
 
-fn summary(root: &Root, sent_bytes: u64) -> String {
+fn summary(root: &BackupManifest, sent_bytes: u64) -> String {
     let (name, volumes, kibibytes) = (root.name(), root.volumes.len(), sent_bytes >> 10);
     let has =
         format!("{name} has {} records and {volumes} volumes, for {kibibytes} KiB", root.records);

@@ -13,18 +13,20 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use futures::StreamExt as _;
 use podium_api::authentication::admin_keys::{self, Administrators};
+use podium_api::host_traits::{IdSource as _, SystemIds};
 use podium_api::machines::ImageBody;
-use podium_api::seams::{Ids as _, SystemIds};
 use podium_backup::format::Records;
-use podium_backup::restore::{Belongs, belongs, shows_use};
-use podium_backup::wire::{Answer, Ask, Beginning, Delivery, Phase, Restoring};
+use podium_backup::restore::{KeyScope, belongs, shows_use};
+use podium_backup::wire::{
+    MachineRequest, MachineResponse, Phase, RestoreProgress, RestoreRequest, VolumeDelivery,
+};
 use podium_store::{
     Guard, OPERATION_LIMIT, Operation, Outcome, Revision, StoreHandle, Transaction, TransactionId,
     View,
 };
 use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::RESTORE_KEY;
-use podium_uplink::follow::Follower;
+use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
@@ -35,7 +37,7 @@ const SYNCING: Duration = Duration::from_secs(1800);
 
 /// Does `work` whenever no restore is under way, and begins it anew after one.
 pub async fn unless_restoring<Work: Future>(store: Arc<dyn StoreHandle>, work: impl Fn() -> Work) {
-    let mut follower = Follower::new(Arc::clone(&store), RESTORE_KEY.to_owned());
+    let mut follower = Informer::new(Arc::clone(&store), RESTORE_KEY.to_owned());
     follower.next().await;
     loop {
         let is_restoring = mark(&store.local()).is_some_and(|(it, _)| it.phase != Phase::Done);
@@ -49,7 +51,7 @@ pub async fn unless_restoring<Work: Future>(store: Arc<dyn StoreHandle>, work: i
 }
 
 /// How far a restore is, and the guard that it is still so.
-pub(super) fn mark(view: &View) -> Option<(Restoring, Guard)> {
+pub(super) fn mark(view: &View) -> Option<(RestoreProgress, Guard)> {
     let record = view.get(RESTORE_KEY)?;
     let guard = Guard::At(record.key.clone(), record.mod_revision);
     Some((serde_json::from_slice(&record.value).ok()?, guard))
@@ -57,14 +59,14 @@ pub(super) fn mark(view: &View) -> Option<(Restoring, Guard)> {
 
 impl Backups {
     /// Gives the cluster up, unless that has been done for this backup.
-    pub(super) async fn begin(&self, beginning: Beginning) -> anyhow::Result<Restoring> {
+    pub(super) async fn begin(&self, beginning: RestoreRequest) -> anyhow::Result<RestoreProgress> {
         let _alone = self.beginning.lock().await;
         loop {
             let view = self.store.read().await?;
             let Some((restoring, guard)) = mark(&view) else {
                 self.check(&view, &beginning)?;
                 let (backup, places) = (beginning.backup.clone(), beginning.places.clone());
-                let first = put(&Restoring { backup, places, phase: Phase::Clearing })?;
+                let first = put(&RestoreProgress { backup, places, phase: Phase::Clearing })?;
                 self.write(Guard::Absent(RESTORE_KEY.into()), vec![first]).await?;
                 continue;
             };
@@ -76,7 +78,7 @@ impl Backups {
             if restoring.phase != Phase::Clearing {
                 return Ok(restoring);
             }
-            let own = view.range("").filter(|record| belongs(&record.key) == Belongs::Objects);
+            let own = view.range("").filter(|record| belongs(&record.key) == KeyScope::Objects);
             let removal = |key: &Arc<str>| Operation::Delete { key: Arc::clone(key) };
             let mut operations: Vec<_> =
                 own.take(OPERATION_LIMIT).map(|it| removal(&it.key)).collect();
@@ -84,13 +86,13 @@ impl Backups {
                 self.store
                     .leap(Revision(beginning.revision), TransactionId(SystemIds.random()))
                     .await?;
-                operations.push(put(&Restoring { phase: Phase::Filling, ..restoring })?);
+                operations.push(put(&RestoreProgress { phase: Phase::Filling, ..restoring })?);
             }
             self.write(guard, operations).await?;
         }
     }
 
-    fn check(&self, view: &View, beginning: &Beginning) -> anyhow::Result<()> {
+    fn check(&self, view: &View, beginning: &RestoreRequest) -> anyhow::Result<()> {
         if let Some(record) = view.range("/registry/").find(|record| shows_use(&record.key)) {
             let object = record.key.trim_start_matches("/registry/");
             bail!(
@@ -124,13 +126,13 @@ impl Backups {
     /// Passes a volume on to its machine, unless that has it.
     pub(super) async fn deliver(
         &self,
-        delivery: Delivery,
+        delivery: VolumeDelivery,
         mut body: ImageBody,
     ) -> anyhow::Result<()> {
-        let Delivery { backup, machine, file } = delivery;
+        let VolumeDelivery { backup, machine, file } = delivery;
         filling(&self.store.read().await?, &backup)?;
-        let (mut session, answer) = self.ask(&machine, &Ask::Take(file)).await?;
-        if answer == Answer::Go {
+        let (mut session, answer) = self.ask(&machine, &MachineRequest::Take(file)).await?;
+        if answer == MachineResponse::Go {
             while let Some(part) = body.next().await {
                 // Who takes no more says why.
                 if session.write_all(&part?).await.is_err() {
@@ -139,7 +141,7 @@ impl Backups {
             }
             let _ = session.flush().await;
             ensure!(
-                hear(&mut session, SYNCING).await? == Answer::Done,
+                hear(&mut session, SYNCING).await? == MachineResponse::Done,
                 "{machine} does not take it"
             );
         }
@@ -149,7 +151,7 @@ impl Backups {
     /// Writes some of the objects.
     pub(super) async fn fill(&self, backup: &str, records: Records) -> anyhow::Result<()> {
         let (_, guard) = filling(&self.store.read().await?, backup)?;
-        self.write(guard, puts(records, Belongs::Objects)?).await
+        self.write(guard, puts(records, KeyScope::Objects)?).await
     }
 
     /// Makes it the cluster of the backup.
@@ -157,12 +159,12 @@ impl Backups {
         let view = self.store.read().await?;
         let (restoring, guard) = filling(&view, backup)?;
         let is_left =
-            |key: &str| belongs(key) == Belongs::Identity && identity.iter().all(|it| it.0 != key);
+            |key: &str| belongs(key) == KeyScope::Identity && identity.iter().all(|it| it.0 != key);
         let left = view.range("/podium/").filter(|record| is_left(&record.key));
         let mut operations: Vec<_> =
             left.map(|it| Operation::Delete { key: it.key.clone() }).collect();
-        operations.extend(puts(identity, Belongs::Identity)?);
-        operations.push(put(&Restoring { phase: Phase::Done, ..restoring })?);
+        operations.extend(puts(identity, KeyScope::Identity)?);
+        operations.push(put(&RestoreProgress { phase: Phase::Done, ..restoring })?);
         self.write(guard, operations).await?;
         tracing::warn!(backup, "this is the cluster of a backup from now on");
         Ok(())
@@ -181,16 +183,16 @@ impl Backups {
     }
 }
 
-fn filling(view: &View, backup: &str) -> anyhow::Result<(Restoring, Guard)> {
+fn filling(view: &View, backup: &str) -> anyhow::Result<(RestoreProgress, Guard)> {
     let found = mark(view).filter(|(it, _)| it.backup == backup && it.phase == Phase::Filling);
     found.with_context(|| format!("{backup} is not being restored"))
 }
 
-fn put(restoring: &Restoring) -> anyhow::Result<Operation> {
+fn put(restoring: &RestoreProgress) -> anyhow::Result<Operation> {
     Ok(Operation::Put { key: RESTORE_KEY.into(), value: serde_json::to_vec(restoring)?.into() })
 }
 
-fn puts(records: Records, sort: Belongs) -> anyhow::Result<Vec<Operation>> {
+fn puts(records: Records, sort: KeyScope) -> anyhow::Result<Vec<Operation>> {
     if let Some((key, _)) = records.iter().find(|(key, _)| belongs(key) != sort) {
         bail!("{key} is not among the {sort:?}: take the `podium` of the machines' version");
     }
@@ -226,7 +228,7 @@ mod tests {
         for (number, phase, times) in
             [(1, Phase::Clearing, 1), (2, Phase::Filling, 1), (3, Phase::Done, 2)]
         {
-            let restoring = Restoring { backup: "b".into(), places: [].into(), phase };
+            let restoring = RestoreProgress { backup: "b".into(), places: [].into(), phase };
             write(number, put(&restoring).expect("JSON")).await;
             assert!(gate.as_mut().now_or_never().is_none());
             assert_eq!(begun.load(Ordering::Relaxed), times, "{phase:?}");

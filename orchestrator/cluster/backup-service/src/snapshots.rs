@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use podium_api::seams::{Ids as _, SystemIds};
-use podium_backup::format::{Sort, Volume};
+use podium_api::host_traits::{IdSource as _, SystemIds};
+use podium_backup::format::{Volume, VolumeKind};
 use podium_backup::wire::{ANNOTATION, LABEL};
 use podium_store::{StoreHandle as _, View};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, SOURCE_PREFIX};
 use podium_types::{Machine, ObjectKey, Propagation, Step};
-use podium_uplink::follow::Follower;
+use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -49,7 +49,7 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
         it.status.was_made() && it.spec.nfs.is_none() && !it.spec.erase && !is_own(it)
     });
     let singles = singles.map(|Allotment { metadata, spec, status }| {
-        let sort = if spec.snapshot { Sort::Snapshot } else { Sort::Local };
+        let sort = if spec.snapshot { VolumeKind::Snapshot } else { VolumeKind::Local };
         // No size is ordered of a snapshot.
         let bytes = if spec.snapshot { status.bytes } else { spec.bytes };
         let (handle, node) = (metadata.name.unwrap_or_default(), spec.node_name);
@@ -74,7 +74,7 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
         let home =
             it.writer().or_else(|| it.in_sync().next()).or_else(|| it.spec.members().next())?;
         let (node, disk) = (home.node_name.clone(), home.disk.clone());
-        let (block, bytes, sort) = (it.spec.block, it.spec.bytes, Sort::Replicated);
+        let (block, bytes, sort) = (it.spec.block, it.spec.bytes, VolumeKind::Replicated);
         let volume = Volume {
             handle: it.metadata.name?,
             node,
@@ -102,9 +102,9 @@ impl Backups {
     pub(super) async fn snapshot(&self, source: &Source) -> anyhow::Result<(String, String)> {
         let Volume { handle, node, disk, block, sort, bytes, .. } = source.volume.clone();
         let (node_name, origin) = match sort {
-            Sort::Snapshot => return Ok((node, handle)),
-            Sort::Local => (self.reach(&node).await.map(|_| node)?, handle),
-            Sort::Replicated => {
+            VolumeKind::Snapshot => return Ok((node, handle)),
+            VolumeKind::Local => (self.reach(&node).await.map(|_| node)?, handle),
+            VolumeKind::Replicated => {
                 (self.copy_to_read(&handle).await?, format!("{SOURCE_PREFIX}{handle}"))
             }
         };
@@ -214,7 +214,7 @@ impl Backups {
     /// An Allotment, as soon as it is so.
     async fn until(&self, name: &str, is_so: fn(Option<&Allotment>) -> bool) -> Option<Allotment> {
         let key = ObjectKey::new(resources::ALLOTMENTS, "", name);
-        let mut follower = Follower::new(self.store.clone(), key.storage_key());
+        let mut follower = Informer::new(self.store.clone(), key.storage_key());
         loop {
             follower.next().await;
             let allotment = object(&self.store.local(), &key);

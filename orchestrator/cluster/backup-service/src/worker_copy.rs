@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use podium_backup::archive;
-use podium_backup::wire::{Answer, Copy, Digest, FRAME_BYTES};
+use podium_backup::wire::{Digest, FRAME_BYTES, MachineResponse, WorkerCopy};
 use podium_node_common::atomic_file;
 use podium_peer::frame;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -34,14 +34,14 @@ const STRANGERS_MAX: usize = 16;
 const SHORT: Duration = Duration::from_secs(5);
 
 /// See the module.
-pub struct Spare {
+pub struct WorkerCopyStore {
     folder: PathBuf,
     port: u16,
     is_offered: AtomicBool,
     changing: tokio::sync::Mutex<()>,
 }
 
-impl Spare {
+impl WorkerCopyStore {
     /// Offers the copy in this folder, if there is one.
     pub fn open(folder: PathBuf, port: u16) -> Arc<Self> {
         let (is_offered, changing) = (AtomicBool::new(false), tokio::sync::Mutex::default());
@@ -56,13 +56,13 @@ impl Spare {
     pub(super) async fn keep(
         self: &Arc<Self>,
         session: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        copy: Copy,
+        copy: WorkerCopy,
     ) -> anyhow::Result<()> {
         let _alone = self.changing.lock().await;
         let (copy, spare) = (Arc::new(copy), Arc::clone(self));
         let looked_for = Arc::clone(&copy);
         let wanted = spawn_blocking(move || spare.lacking(&looked_for)).await??;
-        frame::say(session, &Answer::Wanted(wanted.clone()), PATIENCE).await?;
+        frame::say(session, &MachineResponse::Wanted(wanted.clone()), PATIENCE).await?;
         for place in wanted {
             let entry: Bytes = frame::hear(session, FRAME_BYTES, PATIENCE).await?;
             let digest = copy.entries[place as usize];
@@ -77,7 +77,7 @@ impl Spare {
     }
 
     /// The places of the entries that are not here, or are damaged.
-    fn lacking(&self, copy: &Copy) -> io::Result<Vec<u32>> {
+    fn lacking(&self, copy: &WorkerCopy) -> io::Result<Vec<u32>> {
         std::fs::create_dir_all(&self.folder)?;
         let has = |digest: &Digest| {
             std::fs::read(self.folder.join(digest.name()))
@@ -86,7 +86,7 @@ impl Spare {
         Ok((0..).zip(&copy.entries).filter(|(_, digest)| !has(digest)).map(|(at, _)| at).collect())
     }
 
-    fn settle(&self, copy: &Copy) -> anyhow::Result<()> {
+    fn settle(&self, copy: &WorkerCopy) -> anyhow::Result<()> {
         atomic_file::replace(&self.folder.join(LIST), &postcard::to_stdvec(copy)?)?;
         let names = copy.entries.iter().map(Digest::name).chain([LIST.to_owned()]);
         let staying: BTreeSet<OsString> = names.map(OsString::from).collect();
@@ -135,14 +135,19 @@ impl Spare {
         }
     }
 
-    async fn admit(&self, stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<Copy> {
+    async fn admit(&self, stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<WorkerCopy> {
         let mut ticket = [0; 32];
         timeout(SHORT, stream.read_exact(&mut ticket)).await??;
-        let copy: Copy = postcard::from_bytes(&tokio::fs::read(self.folder.join(LIST)).await?)?;
+        let copy: WorkerCopy =
+            postcard::from_bytes(&tokio::fs::read(self.folder.join(LIST)).await?)?;
         (Digest::of(&ticket) == copy.ticket).then_some(copy).context("another ticket")
     }
 
-    async fn give(&self, stream: &mut (impl AsyncWrite + Unpin), copy: Copy) -> io::Result<()> {
+    async fn give(
+        &self,
+        stream: &mut (impl AsyncWrite + Unpin),
+        copy: WorkerCopy,
+    ) -> io::Result<()> {
         stream.write_all(archive::BEGINNING).await?;
         for digest in copy.entries {
             let entry = tokio::fs::read(self.folder.join(digest.name())).await?;
@@ -159,13 +164,17 @@ mod tests {
     const TICKET: [u8; 32] = [7; 32];
 
     /// Gives the places of those that were sent.
-    async fn hand_over(spare: &Arc<Spare>, entries: &[&'static [u8]], sends: usize) -> Vec<u32> {
+    async fn hand_over(
+        spare: &Arc<WorkerCopyStore>,
+        entries: &[&'static [u8]],
+        sends: usize,
+    ) -> Vec<u32> {
         let digests = entries.iter().map(|it| Digest::of(it)).collect();
-        let copy = Copy { ticket: Digest::of(&TICKET), entries: digests };
+        let copy = WorkerCopy { ticket: Digest::of(&TICKET), entries: digests };
         let (mut own, mut other) = tokio::io::duplex(1024);
         let voter = async move {
             let answer = frame::hear(&mut other, FRAME_BYTES, PATIENCE).await.expect("an answer");
-            let Answer::Wanted(wanted) = answer else { panic!("{answer:?}") };
+            let MachineResponse::Wanted(wanted) = answer else { panic!("{answer:?}") };
             for place in wanted.iter().take(sends) {
                 let entry = Bytes::from_static(entries[*place as usize]);
                 frame::say(&mut other, &entry, PATIENCE).await.expect("sent");
@@ -177,7 +186,7 @@ mod tests {
         wanted
     }
 
-    async fn fetch(spare: &Spare, mut ticket: &[u8]) -> Option<Vec<u8>> {
+    async fn fetch(spare: &WorkerCopyStore, mut ticket: &[u8]) -> Option<Vec<u8>> {
         let (copy, mut given) = (spare.admit(&mut ticket).await.ok()?, Vec::new());
         spare.give(&mut given, copy).await.expect("given");
         Some(given[archive::BEGINNING.len()..given.len() - archive::end("").len()].to_vec())
@@ -186,7 +195,7 @@ mod tests {
     #[tokio::test]
     async fn a_worker_writes_what_has_changed_and_gives_a_whole_copy_for_the_ticket_alone() {
         let folder = tempfile::tempdir().expect("a folder");
-        let spare = Spare::open(folder.path().join("spare"), 0);
+        let spare = WorkerCopyStore::open(folder.path().join("spare"), 0);
         assert_eq!(hand_over(&spare, &[b"a", b"b"], 9).await, [0, 1]);
         assert_eq!(hand_over(&spare, &[b"a", b"c", b"d"], 1).await, [1, 2]);
         assert_eq!(fetch(&spare, &TICKET).await.as_deref(), Some(&b"ab"[..]), "cut short");

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 
 use crate::error::{BackupError, aside};
 use crate::format::OBJECT_BYTES_MAX;
-use crate::shelf::Shelf;
+use crate::object_store::ObjectSource;
 
 /// The first bytes of each.
 pub const BEGINNING: &[u8; 16] = b"podium backup 1\n";
@@ -39,11 +39,11 @@ pub fn end(failure: &str) -> Vec<u8> {
 #[derive(Debug)]
 pub struct Archive {
     file: Arc<File>,
-    places: Places,
+    places: OffsetIndex,
 }
 
 /// Where each object begins, and how long it is.
-type Places = BTreeMap<String, (u64, usize)>;
+type OffsetIndex = BTreeMap<String, (u64, usize)>;
 
 impl Archive {
     /// Finds the objects. Blocks.
@@ -55,13 +55,13 @@ impl Archive {
     }
 }
 
-pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<Places, BackupError> {
+pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<OffsetIndex, BackupError> {
     let unfit = |why: &str| BackupError::NoArchive(why.to_owned());
     let short = |error: io::Error| match error.kind() {
         io::ErrorKind::UnexpectedEof => unfit("it is cut short"),
         _ => error.into(),
     };
-    let (mut beginning, mut places) = ([0; BEGINNING.len()], Places::new());
+    let (mut beginning, mut places) = ([0; BEGINNING.len()], OffsetIndex::new());
     file.rewind()?;
     file.read_exact(&mut beginning).map_err(short)?;
     if beginning != *BEGINNING {
@@ -87,7 +87,7 @@ pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<Places, BackupErro
     }
 }
 
-impl Shelf for Archive {
+impl ObjectSource for Archive {
     fn list<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<Vec<String>, BackupError>> {
         let names = self.places.keys().filter(|name| name.starts_with(prefix));
         Box::pin(std::future::ready(Ok(names.cloned().collect())))
@@ -111,7 +111,7 @@ mod tests {
     fn a_file_that_is_cut_short_or_was_given_up_is_no_backup() {
         let read = |bytes: &[u8]| places(&mut io::Cursor::new(bytes)).map_err(|it| it.to_string());
         let whole = [&BEGINNING[..], &entry("a", b"bc"), &end("")].concat();
-        assert_eq!(read(&whole), Ok(Places::from([("a".to_owned(), (22, 2))])));
+        assert_eq!(read(&whole), Ok(OffsetIndex::from([("a".to_owned(), (22, 2))])));
         for length in 0..whole.len() {
             assert!(read(&whole[..length]).is_err_and(|it| it.contains("cut short")), "{length}");
         }

@@ -19,7 +19,7 @@ use rusty_s3::{Credentials, S3Action as _, UrlStyle};
 use crate::error::{BackupError, aside};
 use crate::format::OBJECT_BYTES_MAX;
 use crate::key::Key;
-use crate::shelf::{Shelf, Sink};
+use crate::object_store::{ObjectSink, ObjectSource};
 
 /// As much as servers let clocks differ.
 const SIGNED_FOR: Duration = Duration::from_secs(900);
@@ -95,9 +95,9 @@ impl Bucket {
     }
 }
 
-type Answer = (StatusCode, Vec<u8>);
+type S3Response = (StatusCode, Vec<u8>);
 
-async fn with_retries(request: impl Fn() -> RequestBuilder) -> Result<Answer, BackupError> {
+async fn with_retries(request: impl Fn() -> RequestBuilder) -> Result<S3Response, BackupError> {
     let is_transient = |status: &StatusCode| status.is_server_error() || status.as_u16() == 429;
     for pause in PAUSES {
         match attempt(request()).await {
@@ -108,7 +108,7 @@ async fn with_retries(request: impl Fn() -> RequestBuilder) -> Result<Answer, Ba
     attempt(request()).await
 }
 
-async fn attempt(request: RequestBuilder) -> Result<Answer, BackupError> {
+async fn attempt(request: RequestBuilder) -> Result<S3Response, BackupError> {
     // A presigned URL is a credential.
     let unreached = |error: reqwest::Error| BackupError::Unreached(error.without_url());
     let mut response = request.timeout(Bucket::REQUEST_LIMIT).send().await.map_err(unreached)?;
@@ -136,7 +136,7 @@ fn parse_listing(body: &[u8]) -> Result<ListObjectsV2Response, BackupError> {
 }
 
 /// Of a refusal, only the code is told: the rest may quote the request.
-fn accepted(name: &str, (status, body): Answer) -> Result<Vec<u8>, BackupError> {
+fn accepted(name: &str, (status, body): S3Response) -> Result<Vec<u8>, BackupError> {
     if status.is_success() {
         return Ok(body);
     }
@@ -149,7 +149,7 @@ fn accepted(name: &str, (status, body): Answer) -> Result<Vec<u8>, BackupError> 
     })
 }
 
-impl Shelf for Bucket {
+impl ObjectSource for Bucket {
     fn list<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<Vec<String>, BackupError>> {
         Box::pin(async move {
             let (mut names, mut token) = (Vec::new(), None);
@@ -177,7 +177,7 @@ impl Shelf for Bucket {
     }
 }
 
-impl Sink for Bucket {
+impl ObjectSink for Bucket {
     fn put<'a>(&'a self, name: &'a str, sealed: Vec<u8>) -> BoxFuture<'a, Result<(), BackupError>> {
         let path = self.path(name);
         Box::pin(async move {

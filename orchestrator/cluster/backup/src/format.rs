@@ -1,4 +1,4 @@
-//! What a backup consists of. All of it is postcard, and frozen: another shape is another variant of `Stored`.
+//! What a backup consists of. All of it is postcard, and frozen: another shape is another variant of `VersionedManifest`.
 //!
 //! ```text
 //!   root ──► pages of the state ──► chunks of records, in the order of their keys
@@ -26,9 +26,9 @@ pub(crate) const CHUNKS: &str = "chunks/";
 
 /// Names a page or a chunk by its contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Id(pub(crate) [u8; 32]);
+pub struct ContentId(pub(crate) [u8; 32]);
 
-impl Id {
+impl ContentId {
     pub(crate) fn name(&self) -> String {
         format!("{CHUNKS}{}", hex(&self.0))
     }
@@ -47,11 +47,11 @@ impl Id {
 /// Keys of the store, and their values.
 pub type Records = Vec<(String, Bytes)>;
 /// Chunks, each with its offset in a volume.
-pub(crate) type Page = Vec<(u64, Id)>;
+pub(crate) type ChunkIndex = Vec<(u64, ContentId)>;
 
 /// One backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Root {
+pub struct BackupManifest {
     /// When the state was read, in seconds since 1970.
     pub taken: i64,
     /// Of the store, then.
@@ -61,7 +61,7 @@ pub struct Root {
     /// How many records the state has.
     pub records: u64,
     /// Its pages.
-    pub state: Vec<Id>,
+    pub state: Vec<ContentId>,
     /// Those whose bytes it has.
     pub volumes: Vec<Volume>,
     /// Those that could not be read this time, and why. One may be among the volumes all the same, as of an earlier backup.
@@ -80,7 +80,7 @@ pub struct Volume {
     /// It has no file system.
     pub block: bool,
     /// What it is to the cluster.
-    pub sort: Sort,
+    pub sort: VolumeKind,
     /// How large it is.
     pub bytes: u64,
     /// When it was read, in seconds since 1970.
@@ -88,12 +88,12 @@ pub struct Volume {
     /// How many chunks it has.
     pub chunks: u64,
     /// Its pages.
-    pub pages: Vec<Id>,
+    pub pages: Vec<ContentId>,
 }
 
 /// What a [`Volume`] is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sort {
+pub enum VolumeKind {
     /// A volume of `local`.
     #[default]
     Local,
@@ -105,11 +105,11 @@ pub enum Sort {
 
 /// A root, as it is sealed.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Stored {
-    First(Root),
+pub(crate) enum VersionedManifest {
+    First(BackupManifest),
 }
 
-impl Root {
+impl BackupManifest {
     /// `20270301T030000Z-4711`. Of two, the one with the higher revision is the later, whatever the clocks have said.
     #[must_use]
     pub fn name(&self) -> String {
@@ -141,8 +141,8 @@ mod tests {
     fn backup_format_matches_its_fixtures() {
         podium_formats::Format::new("backup", 1)
             .bytes("archive-magic", crate::archive::BEGINNING)
-            .postcard::<Stored>("root")
-            .postcard::<Page>("page")
+            .postcard::<VersionedManifest>("root")
+            .postcard::<ChunkIndex>("page")
             .postcard::<Records>("records")
             .check();
     }

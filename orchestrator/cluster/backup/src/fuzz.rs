@@ -8,7 +8,7 @@ pub fn file(bytes: &[u8]) {
     for (name, (at, length)) in
         archive::places(&mut std::io::Cursor::new(bytes)).unwrap_or_default()
     {
-        let _ = (crate::format::Id::of(&name), crate::format::revision_of(&name));
+        let _ = (crate::format::ContentId::of(&name), crate::format::revision_of(&name));
         let _ = key.open(&name, bytes[at as usize..][..length].to_vec());
     }
 }
@@ -16,7 +16,7 @@ pub fn file(bytes: &[u8]) {
 /// Such files.
 #[must_use]
 pub fn files() -> Vec<Vec<u8>> {
-    let (key, name) = (Key::new([0; 32]), crate::format::Id([0; 32]).name());
+    let (key, name) = (Key::new([0; 32]), crate::format::ContentId([0; 32]).name());
     let entry = archive::entry(&name, &key.seal(&name, &[1; 64], true));
     ["", "no leader"]
         .map(|why| [&archive::BEGINNING[..], &entry, &archive::end(why)].concat())

@@ -19,7 +19,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac;
 
 use crate::error::BackupError;
-use crate::format::{Id, OBJECT_BYTES_MAX};
+use crate::format::{ContentId, OBJECT_BYTES_MAX};
 
 const LABEL: &str = "podium-backup-key-1:";
 /// The forms, which are on disks.
@@ -66,8 +66,8 @@ impl Key {
     }
 
     /// What a chunk is called. Without the key nobody can tell whether it holds what he guesses.
-    pub(crate) fn id(&self, contents: &[u8]) -> Id {
-        Id(self.derive("id", &[contents]))
+    pub(crate) fn id(&self, contents: &[u8]) -> ContentId {
+        ContentId(self.derive("id", &[contents]))
     }
 
     /// `pack`: whether it may be compressed, by which its size says something of what is in it.

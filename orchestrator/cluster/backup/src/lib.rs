@@ -32,18 +32,18 @@ pub mod format;
 #[doc(hidden)]
 pub mod fuzz;
 mod key;
+mod object_store;
 mod read;
 pub mod restore;
 mod retention;
 pub mod schedule;
-mod shelf;
 pub mod wire;
 mod write;
 
 pub use bucket::Bucket;
 pub use error::BackupError;
 pub use key::Key;
-pub use read::{Reader, Rehearsal};
+pub use object_store::{ObjectSink, ObjectSource};
+pub use read::{Reader, VerifyReport};
 pub use retention::surplus;
-pub use shelf::{Shelf, Sink};
 pub use write::{Index, Writer};

@@ -6,9 +6,12 @@ use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use serde::de::IgnoredAny;
 
 use crate::error::{BackupError, aside};
-use crate::format::{Id, Page, ROOTS, Records, Root, Stored, Volume, decode, revision_of};
+use crate::format::{
+    BackupManifest, ChunkIndex, ContentId, ROOTS, Records, VersionedManifest, Volume, decode,
+    revision_of,
+};
 use crate::key::Key;
-use crate::shelf::Shelf;
+use crate::object_store::ObjectSource;
 
 /// Chunks that are under way at once: they hide a bucket's round trips, and take a MiB each.
 const AHEAD: usize = 4;
@@ -19,12 +22,12 @@ pub struct Reader<'a> {
     /// What opens it.
     pub key: &'a Key,
     /// Where it lies.
-    pub shelf: &'a dyn Shelf,
+    pub shelf: &'a dyn ObjectSource,
 }
 
 /// What a rehearsal has read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Rehearsal {
+pub struct VerifyReport {
     /// Of the state.
     pub records: u64,
     /// Of volumes, without their zeroes.
@@ -47,18 +50,18 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// There is none, or it cannot be read.
-    pub async fn root(&self, name: Option<&str>) -> Result<Root, BackupError> {
+    pub async fn root(&self, name: Option<&str>) -> Result<BackupManifest, BackupError> {
         let name = match name {
             Some(name) => format!("{ROOTS}{name}"),
             None => format!("{ROOTS}{}", self.names().await?.pop().ok_or(BackupError::Empty)?),
         };
-        let Stored::First(root) = decode(&name, &self.open(name.clone()).await?)?;
+        let VersionedManifest::First(root) = decode(&name, &self.open(name.clone()).await?)?;
         Ok(root)
     }
 
     /// The state, some records at a time.
     #[must_use]
-    pub fn state(self, root: &Root) -> BoxStream<'a, Result<Records, BackupError>> {
+    pub fn state(self, root: &BackupManifest) -> BoxStream<'a, Result<Records, BackupError>> {
         self.chunks(root.state.clone()).map(|chunk| decode("the state", &chunk?.1)).boxed()
     }
 
@@ -72,12 +75,12 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// The first thing that would make a restore fail.
-    pub async fn rehearse(&self, root: &Root) -> Result<Rehearsal, BackupError> {
+    pub async fn rehearse(&self, root: &BackupManifest) -> Result<VerifyReport, BackupError> {
         let wrong = |what: String| Err(BackupError::Inconsistent(what));
-        let (mut read, mut state) = (Rehearsal::default(), self.state(root));
+        let (mut read, mut state) = (VerifyReport::default(), self.state(root));
         let places = root.volumes.iter().map(|it| (it.node.clone(), it.node.clone()));
         let places: BTreeMap<String, String> = places.collect();
-        let moving = crate::restore::Moving::new(root, &places);
+        let moving = crate::restore::ObjectRewriter::new(root, &places);
         while let Some(records) = state.try_next().await? {
             for (key, value) in records {
                 let is_object = key.starts_with("/registry/");
@@ -110,8 +113,8 @@ impl<'a> Reader<'a> {
     /// Adds these pages and their chunks to what is needed.
     pub(crate) async fn mark(
         &self,
-        pages: &[Id],
-        needed: &mut BTreeSet<Id>,
+        pages: &[ContentId],
+        needed: &mut BTreeSet<ContentId>,
     ) -> Result<(), BackupError> {
         for page in pages {
             needed.extend(self.page(*page).await?.into_iter().map(|(_, id)| id));
@@ -120,14 +123,15 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn chunks(self, pages: Vec<Id>) -> BoxStream<'a, Result<(u64, Vec<u8>), BackupError>> {
+    fn chunks(self, pages: Vec<ContentId>) -> BoxStream<'a, Result<(u64, Vec<u8>), BackupError>> {
         let pages = stream::iter(pages).then(move |id| async move { self.page(id).await });
         let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, BackupError>));
-        let read = move |(at, id): (u64, Id)| async move { Ok((at, self.open(id.name()).await?)) };
+        let read =
+            move |(at, id): (u64, ContentId)| async move { Ok((at, self.open(id.name()).await?)) };
         entries.try_flatten().map_ok(read).try_buffered(AHEAD).boxed()
     }
 
-    async fn page(&self, id: Id) -> Result<Page, BackupError> {
+    async fn page(&self, id: ContentId) -> Result<ChunkIndex, BackupError> {
         decode(&id.name(), &self.open(id.name()).await?)
     }
 

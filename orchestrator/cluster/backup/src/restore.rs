@@ -10,21 +10,21 @@
 mod hold;
 mod keys;
 mod objects;
-mod places;
+mod placement;
 
 pub use hold::{needs_hold, set_hold};
-pub use keys::{Belongs, belongs, shows_use};
-pub use objects::Moving;
-pub use places::{Rooms, place};
+pub use keys::{KeyScope, belongs, shows_use};
+pub use objects::ObjectRewriter;
+pub use placement::{FreeSpace, place};
 
-use crate::format::Root;
+use crate::format::BackupManifest;
 
 /// A store that writes a thousand times a second needs eleven days for so many revisions.
 const GAP: u64 = 1_000_000_000;
 
 /// Where revisions go on: behind all that the old cluster may have given out after the backup, and any that was restored from it before.
 #[must_use]
-pub fn next_revision(root: &Root, now: jiff::Timestamp) -> u64 {
+pub fn next_revision(root: &BackupManifest, now: jiff::Timestamp) -> u64 {
     let seconds = u64::try_from(now.as_second().saturating_sub(root.taken)).unwrap_or_default();
     root.revision.saturating_add(GAP).saturating_add(seconds.saturating_mul(1000))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::error::BackupError;
-use crate::format::{CHUNKS, Id, ROOTS};
+use crate::format::{CHUNKS, ContentId, ROOTS};
 use crate::read::Reader;
 
 /// The objects that may go if the latest `keep` backups stay, roots and then chunks: in that order, wherever removing them is cut short,
@@ -34,6 +34,6 @@ pub async fn surplus(
     let mut needed = BTreeSet::new();
     reader.mark(&Vec::from_iter(pages), &mut needed).await?;
     let mut chunks = reader.shelf.list(CHUNKS).await?;
-    chunks.retain(|name| Id::of(name).is_some_and(|id| !needed.contains(&id)));
+    chunks.retain(|name| ContentId::of(name).is_some_and(|id| !needed.contains(&id)));
     Ok([old.iter().map(|name| format!("{ROOTS}{name}")).collect(), chunks])
 }

@@ -31,7 +31,7 @@ pub enum Job {
 
 /// What a plan asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
+pub enum NextAction {
     /// This, now.
     Do(Job),
     /// Nothing until then; or until it changes.
@@ -40,7 +40,7 @@ pub enum Next {
 
 /// How a job has ended, with words for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ending {
+pub enum JobOutcome {
     /// All is as it should be.
     Done(String),
     /// It has got to its end, and something is missing. It is not repeated before its time.
@@ -61,13 +61,13 @@ impl Job {
 
 /// See the module.
 #[must_use]
-pub fn next(plan: &BackupPlan, now: Timestamp) -> Next {
+pub fn next(plan: &BackupPlan, now: Timestamp) -> NextAction {
     let jobs = [Job::Backup, Job::Workers, Job::Rehearsal].into_iter();
     let times: Vec<_> = jobs.filter_map(|job| Some((job, due(plan, job, now)?))).collect();
     // The one that has waited longest, so that a backup which takes longer than its period keeps no other job from being done.
     match times.into_iter().min_by_key(|(_, at)| *at) {
-        Some((job, at)) if at <= now => Next::Do(job),
-        first => Next::Wait(first.map(|(_, at)| at)),
+        Some((job, at)) if at <= now => NextAction::Do(job),
+        first => NextAction::Wait(first.map(|(_, at)| at)),
     }
 }
 
@@ -97,19 +97,19 @@ fn due(plan: &BackupPlan, job: Job, now: Timestamp) -> Option<Timestamp> {
 
 /// The status after a job of this plan.
 #[must_use]
-pub fn after(plan: &BackupPlan, job: Job, ending: &Ending, now: Timestamp) -> BackupPlanStatus {
+pub fn after(plan: &BackupPlan, job: Job, ending: &JobOutcome, now: Timestamp) -> BackupPlanStatus {
     let (mut status, generation) = (plan.status.clone(), plan.metadata.generation);
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
     let (holds, reason, message) = match ending {
-        Ending::Done(words) => ("True", "Done", words),
-        Ending::Partly(words) => ("False", "Incomplete", words),
-        Ending::Failed(words) => ("False", "Failed", words),
+        JobOutcome::Done(words) => ("True", "Done", words),
+        JobOutcome::Partly(words) => ("False", "Incomplete", words),
+        JobOutcome::Failed(words) => ("False", "Failed", words),
     };
     let run = job.run(&mut status);
     // An attempt that fails in the second of a success must not pass for it.
     let before = run.succeeded.filter(|before| *before == now);
     (run.tried, run.generation) = (Some(now), generation.unwrap_or_default());
-    if !matches!(ending, Ending::Failed(_)) {
+    if !matches!(ending, JobOutcome::Failed(_)) {
         run.succeeded = Some(now);
     } else if before.is_some() {
         run.tried = now.checked_add(SignedDuration::from_secs(1)).ok();
@@ -145,9 +145,9 @@ mod tests {
     /// Does what is due then; those that are named fail.
     fn live(plan: &mut BackupPlan, time: &str, failing: &[Job]) -> Vec<Job> {
         let mut done = Vec::new();
-        while let Next::Do(job) = next(plan, at(time)) {
+        while let NextAction::Do(job) = next(plan, at(time)) {
             assert!(!done.contains(&job), "{job:?} twice");
-            let end = if failing.contains(&job) { Ending::Failed } else { Ending::Done };
+            let end = if failing.contains(&job) { JobOutcome::Failed } else { JobOutcome::Done };
             plan.status = after(plan, job, &end("words".to_owned()), at(time));
             done.push(job);
         }
@@ -158,14 +158,14 @@ mod tests {
     fn a_new_plan_does_everything_once_and_then_keeps_its_times() {
         let (mut plan, all) = (plan(), [Job::Backup, Job::Workers, Job::Rehearsal]);
         assert_eq!(live(&mut plan, "01T10:00", &[]), all);
-        assert_eq!(next(&plan, at("01T10:01")), Next::Wait(Some(at("01T12:00"))));
+        assert_eq!(next(&plan, at("01T10:01")), NextAction::Wait(Some(at("01T12:00"))));
         assert_eq!(live(&mut plan, "02T03:00", &[]), [Job::Workers, Job::Backup]);
         assert_eq!(live(&mut plan, "20T10:00", &[]).len(), 3, "what was missed, once");
         assert_eq!(live(&mut plan, "05T10:00", &[]), all, "the clock was wrong");
         plan.metadata.generation = Some(2);
         assert_eq!(live(&mut plan, "05T10:01", &[]), all);
         (plan.metadata.generation, plan.spec.suspend) = (Some(3), true);
-        assert_eq!(next(&plan, at("25T10:00")), Next::Wait(None));
+        assert_eq!(next(&plan, at("25T10:00")), NextAction::Wait(None));
     }
 
     #[test]

@@ -16,9 +16,9 @@ pub const PATH: &str = "/podium/v1/backup/";
 pub const KEY: &str = "key";
 /// GET: a new backup, as an [archive](crate::archive).
 pub const ARCHIVE: &str = "archive";
-/// GET: the [`Restoring`] in JSON, or null. POST: a [`Beginning`].
+/// GET: the [`RestoreProgress`] in JSON, or null. POST: a [`RestoreRequest`].
 pub const RESTORE: &str = "restore";
-/// POST: [`Piece`]s in frames, for the [`Delivery`] that the parameter [`ABOUT`] has in JSON.
+/// POST: [`VolumeChunk`]s in frames, for the [`VolumeDelivery`] that the parameter [`ABOUT`] has in JSON.
 pub const VOLUME: &str = "restore/volume";
 /// POST: [`Records`] of objects, for the backup that [`ABOUT`] names.
 pub const RECORDS: &str = "restore/records";
@@ -59,18 +59,18 @@ impl Digest {
 
 /// What a voter wants of a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
-    /// A snapshot: [`Answer::Size`], and its [`Piece`]s.
+pub enum MachineRequest {
+    /// A snapshot: [`MachineResponse::Size`], and its [`VolumeChunk`]s.
     Give(String),
-    /// To make a file: [`Answer::Done`] if it is there, or [`Answer::Go`], the [`Piece`]s, and then.
+    /// To make a file: [`MachineResponse::Done`] if it is there, or [`MachineResponse::Go`], the [`VolumeChunk`]s, and then.
     Take(File),
-    /// To keep this copy of the state in place of the last: [`Answer::Wanted`], those entries, and [`Answer::Done`].
-    Keep(Copy),
+    /// To keep this copy of the state in place of the last: [`MachineResponse::Wanted`], those entries, and [`MachineResponse::Done`].
+    Keep(WorkerCopy),
 }
 
 /// What the machine says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum MachineResponse {
     /// It is on the disk.
     Done,
     /// Why not.
@@ -79,13 +79,13 @@ pub enum Answer {
     Go,
     /// How large the snapshot is.
     Size(u64),
-    /// The places in [`Copy::entries`] of those that it does not have.
+    /// The places in [`WorkerCopy::entries`] of those that it does not have.
     Wanted(Vec<u32>),
 }
 
 /// Of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Piece {
+pub enum VolumeChunk {
     /// Bytes at an offset; none where they are zeroes.
     Bytes(u64, Bytes),
     /// That was all. Without it, nothing has come.
@@ -111,7 +111,7 @@ pub struct File {
 
 /// A backup of the state, as a worker knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copy {
+pub struct WorkerCopy {
     /// Of the ticket: a worker that is stolen does not even get the copies of others.
     pub ticket: Digest,
     /// Of the entries of its archive, in their order.
@@ -120,7 +120,7 @@ pub struct Copy {
 
 /// A file, and where a restore puts it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delivery {
+pub struct VolumeDelivery {
     /// The name of the backup.
     pub backup: String,
     /// Who gets it.
@@ -131,14 +131,14 @@ pub struct Delivery {
 
 /// What a cluster has to know before it is given up for a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Beginning {
+pub struct RestoreRequest {
     /// The name of the backup.
     pub backup: String,
     /// Where revisions go on.
     pub revision: u64,
     /// As in its root.
     pub settings: BTreeMap<String, String>,
-    /// As in [`Restoring`].
+    /// As in [`RestoreProgress`].
     pub places: BTreeMap<String, String>,
     /// What will come at the end.
     pub identity: Records,
@@ -146,7 +146,7 @@ pub struct Beginning {
 
 /// How far a restore is. It is JSON in the store, and its fields only grow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restoring {
+pub struct RestoreProgress {
     /// The name of the backup.
     pub backup: String,
     /// Which machine gets the volumes of each that there was.
@@ -173,12 +173,12 @@ mod tests {
     #[test]
     fn backup_transfer_format_matches_its_fixtures() {
         podium_formats::Format::new("backup-transfer", 1)
-            .postcard::<Ask>("request")
-            .postcard::<Answer>("response")
-            .postcard::<Piece>("piece")
-            .postcard::<Beginning>("restore-start")
-            .json::<Delivery>("delivery")
-            .json::<Restoring>("restore-state")
+            .postcard::<MachineRequest>("request")
+            .postcard::<MachineResponse>("response")
+            .postcard::<VolumeChunk>("piece")
+            .postcard::<RestoreRequest>("restore-start")
+            .json::<VolumeDelivery>("delivery")
+            .json::<RestoreProgress>("restore-state")
             .check();
     }
 }

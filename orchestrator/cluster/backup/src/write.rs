@@ -9,11 +9,12 @@ use ring::digest::{SHA256, digest};
 
 use crate::error::{BackupError, aside};
 use crate::format::{
-    CHUNK_BYTES, CHUNKS, Id, OBJECT_BYTES_MAX, Page, ROOTS, Records, Root, Stored, Volume, encode,
+    BackupManifest, CHUNK_BYTES, CHUNKS, ChunkIndex, ContentId, OBJECT_BYTES_MAX, ROOTS, Records,
+    VersionedManifest, Volume, encode,
 };
 use crate::key::Key;
+use crate::object_store::{ObjectSink, ObjectSource};
 use crate::read::Reader;
-use crate::shelf::{Shelf, Sink};
 
 /// One key in so many ends a chunk, which then has some tens of KiB: what a worker has to write for an object that has changed.
 const RECORDS_IN_CHUNK: u8 = 32;
@@ -26,17 +27,17 @@ const SECRETS: &str = "/registry/core/secrets/";
 /// See the module.
 pub struct Writer<'a> {
     key: &'a Key,
-    sink: &'a dyn Sink,
+    sink: &'a dyn ObjectSink,
     /// What the receiver has.
-    there: BTreeSet<Id>,
+    there: BTreeSet<ContentId>,
     sent_bytes: u64,
 }
 
 /// The chunks of one volume, so far.
 #[derive(Debug, Default)]
 pub struct Index {
-    pages: Vec<Id>,
-    open: Page,
+    pages: Vec<ContentId>,
+    open: ChunkIndex,
     chunks: u64,
     /// Where the last chunk ends.
     end: u64,
@@ -45,7 +46,7 @@ pub struct Index {
 impl<'a> Writer<'a> {
     /// For a receiver that has nothing, or nothing that can be relied on.
     #[must_use]
-    pub fn new(key: &'a Key, sink: &'a dyn Sink) -> Self {
+    pub fn new(key: &'a Key, sink: &'a dyn ObjectSink) -> Self {
         Self { key, sink, there: BTreeSet::new(), sent_bytes: 0 }
     }
 
@@ -53,8 +54,8 @@ impl<'a> Writer<'a> {
     ///
     /// # Errors
     /// The shelf's.
-    pub async fn build_on(&mut self, shelf: &dyn Shelf) -> Result<(), BackupError> {
-        self.there.extend(shelf.list(CHUNKS).await?.iter().filter_map(|name| Id::of(name)));
+    pub async fn build_on(&mut self, shelf: &dyn ObjectSource) -> Result<(), BackupError> {
+        self.there.extend(shelf.list(CHUNKS).await?.iter().filter_map(|name| ContentId::of(name)));
         Ok(())
     }
 
@@ -70,7 +71,7 @@ impl<'a> Writer<'a> {
     /// The receiver's.
     pub async fn state(
         &mut self,
-        root: &mut Root,
+        root: &mut BackupManifest,
         mut records: impl Iterator<Item = (String, Bytes)>,
     ) -> Result<(), BackupError> {
         let (mut index, mut chunk, mut bytes) = (Index::default(), Records::new(), 0);
@@ -137,7 +138,7 @@ impl<'a> Writer<'a> {
     pub async fn carry_over(
         &self,
         earlier: Reader<'_>,
-        root: &mut Root,
+        root: &mut BackupManifest,
     ) -> Result<(), BackupError> {
         let Some(before) = unless_lost(earlier.root(None).await)? else { return Ok(()) };
         for volume in before.volumes {
@@ -156,16 +157,16 @@ impl<'a> Writer<'a> {
     ///
     /// # Errors
     /// The receiver's.
-    pub async fn finish(&mut self, root: &Root) -> Result<(), BackupError> {
+    pub async fn finish(&mut self, root: &BackupManifest) -> Result<(), BackupError> {
         let (name, contents) =
-            (format!("{ROOTS}{}", root.name()), encode(&Stored::First(root.clone())));
+            (format!("{ROOTS}{}", root.name()), encode(&VersionedManifest::First(root.clone())));
         if contents.len() + 1024 > OBJECT_BYTES_MAX {
             return Err(BackupError::Inconsistent("it has too many volumes".to_owned()));
         }
         self.send(name, contents.into(), false).await
     }
 
-    async fn note(&mut self, index: &mut Index, at: u64, id: Id) -> Result<(), BackupError> {
+    async fn note(&mut self, index: &mut Index, at: u64, id: ContentId) -> Result<(), BackupError> {
         index.open.push((at, id));
         index.chunks = index.chunks.saturating_add(1);
         if id.0[0] == 0 || index.open.len() >= PAGE_MAX {
@@ -182,7 +183,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    async fn chunk(&mut self, contents: Bytes, pack: bool) -> Result<Id, BackupError> {
+    async fn chunk(&mut self, contents: Bytes, pack: bool) -> Result<ContentId, BackupError> {
         let (key, named) = (self.key.clone(), contents.clone());
         let id = aside(move || Ok(key.id(&named))).await?;
         if !self.there.contains(&id) {

@@ -26,7 +26,7 @@
 //! Two disjoint groups, each as large as expected, that cannot hear each other form two clusters; nobody could tell.
 //! When they hear each other later, both say so.
 
-mod hearing;
+mod hello_order;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -38,9 +38,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::bugs::{Bug, active};
+use crate::planted_bugs::{Bug, active};
 
-pub use hearing::{Hearing, Order};
+pub use hello_order::{HelloSequence, HelloTracker};
 pub use report::{Quorum, conflict, quorum};
 
 /// SHA-256 of a machine's public identity key (SubjectPublicKeyInfo, DER): its name among machines.
@@ -129,7 +129,7 @@ impl MemberSet {
 
 /// How a machine stands to clusters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum BootstrapState {
     /// In none yet.
     Blank {
         /// What it has accepted, durably.
@@ -141,7 +141,7 @@ pub enum Standing {
     Worker(ClusterId),
 }
 
-impl Standing {
+impl BootstrapState {
     /// The cluster it belongs to.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
@@ -164,7 +164,7 @@ pub struct Hello {
     /// How many machines its config expects; none if it only joins what others have formed.
     pub expect: u32,
     /// How it stands.
-    pub standing: Standing,
+    pub standing: BootstrapState,
     /// Whom it hears, by key, with their names.
     pub sees: BTreeMap<Fingerprint, String>,
     /// The set that it would form, if it may form one.
@@ -173,7 +173,7 @@ pub struct Hello {
 
 /// What a machine is told that has got a place in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinResponse {
     /// Which cluster.
     pub cluster: ClusterId,
     /// The certificate of the cluster's authority, in PEM.
@@ -186,7 +186,7 @@ pub struct Joined {
 
 /// The last hello of another machine.
 #[derive(Clone, Debug)]
-pub struct Heard {
+pub struct ReceivedHello {
     /// What it said.
     pub hello: Hello,
     /// When, on this machine's monotonic clock.
@@ -195,7 +195,7 @@ pub struct Heard {
 
 /// Everything that a decision rests on.
 #[derive(Clone, Copy, Debug)]
-pub struct Situation<'a> {
+pub struct DecisionInputs<'a> {
     /// This machine.
     pub me: &'a MachineIdentity,
     /// How many machines are expected.
@@ -203,9 +203,9 @@ pub struct Situation<'a> {
     /// Exactly these instead, this machine among them, if an operator said so: see [`narrow`].
     pub only: Option<&'a BTreeSet<Fingerprint>>,
     /// How this machine stands, as its disk has it.
-    pub standing: &'a Standing,
+    pub standing: &'a BootstrapState,
     /// The last hello of everybody heard since this program started, by the keys that the sessions have proven.
-    pub heard: &'a BTreeMap<Fingerprint, Heard>,
+    pub heard: &'a BTreeMap<Fingerprint, ReceivedHello>,
     /// The monotonic clock.
     pub now: Duration,
     /// A machine that has been silent for longer is not seen any more.
@@ -249,7 +249,7 @@ pub struct Decision {
 
 /// Why a proposal is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum RejectReason {
     /// This machine is in a cluster.
     #[error("this machine belongs to cluster {0}")]
     Belongs(ClusterId),
@@ -289,12 +289,12 @@ pub enum Refusal {
 
 /// Decides what to do now. Call it on every hello, and as time passes.
 #[must_use]
-pub fn decide(situation: &Situation<'_>) -> Decision {
+pub fn decide(situation: &DecisionInputs<'_>) -> Decision {
     let choice = situation.choice();
     let intents = match situation.standing {
-        Standing::Blank { accepted: None } => situation.free(choice.as_ref()),
-        Standing::Blank { accepted: Some(set) } => situation.accepted(set),
-        Standing::Member(_) | Standing::Worker(_) => Vec::new(),
+        BootstrapState::Blank { accepted: None } => situation.free(choice.as_ref()),
+        BootstrapState::Blank { accepted: Some(set) } => situation.accepted(set),
+        BootstrapState::Member(_) | BootstrapState::Worker(_) => Vec::new(),
     };
     let report = report::of(situation, choice.as_ref());
     Decision { intents, sees: situation.sees(), choice, report }
@@ -305,83 +305,90 @@ pub fn decide(situation: &Situation<'_>) -> Decision {
 /// # Errors
 /// A sentence for the machine that proposed.
 pub fn consider(
-    situation: &Situation<'_>,
+    situation: &DecisionInputs<'_>,
     from: Fingerprint,
     proposed: &MemberSet,
-) -> Result<(), Refusal> {
+) -> Result<(), RejectReason> {
     match situation.standing {
-        Standing::Blank { accepted: Some(accepted) } if accepted == proposed => return Ok(()),
-        Standing::Blank { accepted: Some(accepted) } => {
-            return Err(Refusal::Accepted(accepted.cluster));
+        BootstrapState::Blank { accepted: Some(accepted) } if accepted == proposed => return Ok(()),
+        BootstrapState::Blank { accepted: Some(accepted) } => {
+            return Err(RejectReason::Accepted(accepted.cluster));
         }
-        Standing::Member(cluster) | Standing::Worker(cluster) => {
-            return Err(Refusal::Belongs(*cluster));
+        BootstrapState::Member(cluster) | BootstrapState::Worker(cluster) => {
+            return Err(RejectReason::Belongs(*cluster));
         }
-        Standing::Blank { accepted: None } => {}
+        BootstrapState::Blank { accepted: None } => {}
     }
     let me = situation.me.fingerprint();
     match situation.only {
-        Some(only) if !only.iter().eq(proposed.machines.keys()) => return Err(Refusal::NotNamed),
+        Some(only) if !only.iter().eq(proposed.machines.keys()) => {
+            return Err(RejectReason::NotNamed);
+        }
         None if proposed.machines.len() != situation.expect as usize => {
             let (expected, proposed) = (situation.expect, proposed.machines.len());
-            return Err(Refusal::Size { expected, proposed });
+            return Err(RejectReason::Size { expected, proposed });
         }
         Some(_) | None => {}
     }
     if proposed.proposer() != Some(from) || from == me {
-        return Err(Refusal::NotLowest);
+        return Err(RejectReason::NotLowest);
     }
     if proposed.machines.get(&me) != Some(situation.me) {
-        return Err(Refusal::NotInSet);
+        return Err(RejectReason::NotInSet);
     }
     for (key, machine) in proposed.machines.iter().filter(|(key, _)| **key != me) {
         let Some(heard) = situation.fresh_of(key) else {
-            return Err(Refusal::Unseen(machine.name.clone()));
+            return Err(RejectReason::Unseen(machine.name.clone()));
         };
         if heard.hello.machine != *machine || machine.fingerprint() != *key {
-            return Err(Refusal::Described(machine.name.clone()));
+            return Err(RejectReason::Described(machine.name.clone()));
         }
         if heard.hello.expect == 0 {
-            return Err(Refusal::NoFounder(machine.name.clone()));
+            return Err(RejectReason::NoFounder(machine.name.clone()));
         }
     }
     Ok(())
 }
 
 /// Decides about an operator's word that exactly these machines shall form a cluster, fewer than the config expects. `Ok`: they
-/// are [`Situation::only`] from now on. Nothing is accepted by it, so it is not kept on the disk, and said again it may differ;
+/// are [`DecisionInputs::only`] from now on. Nothing is accepted by it, so it is not kept on the disk, and said again it may differ;
 /// the cluster forms by the same rules, once all of them were told.
 ///
 /// # Errors
 /// A sentence for the operator.
-pub fn narrow(situation: &Situation<'_>, only: &BTreeSet<Fingerprint>) -> Result<(), Refusal> {
+pub fn narrow(
+    situation: &DecisionInputs<'_>,
+    only: &BTreeSet<Fingerprint>,
+) -> Result<(), RejectReason> {
     match situation.standing {
-        Standing::Member(cluster) | Standing::Worker(cluster) => Err(Refusal::Belongs(*cluster)),
-        Standing::Blank { accepted: Some(set) } => Err(Refusal::Accepted(set.cluster)),
-        Standing::Blank { accepted: None } if only.len() > situation.expect as usize => {
-            Err(Refusal::Size { expected: situation.expect, proposed: only.len() })
+        BootstrapState::Member(cluster) | BootstrapState::Worker(cluster) => {
+            Err(RejectReason::Belongs(*cluster))
         }
-        Standing::Blank { accepted: None } if !only.contains(&situation.me.fingerprint()) => {
-            Err(Refusal::NotInSet)
+        BootstrapState::Blank { accepted: Some(set) } => Err(RejectReason::Accepted(set.cluster)),
+        BootstrapState::Blank { accepted: None } if only.len() > situation.expect as usize => {
+            Err(RejectReason::Size { expected: situation.expect, proposed: only.len() })
         }
-        Standing::Blank { accepted: None } => match situation.clusters().keys().next() {
-            Some(cluster) => Err(Refusal::Formed(*cluster)),
+        BootstrapState::Blank { accepted: None } if !only.contains(&situation.me.fingerprint()) => {
+            Err(RejectReason::NotInSet)
+        }
+        BootstrapState::Blank { accepted: None } => match situation.clusters().keys().next() {
+            Some(cluster) => Err(RejectReason::Formed(*cluster)),
             None => Ok(()),
         },
     }
 }
 
-impl<'a> Situation<'a> {
+impl<'a> DecisionInputs<'a> {
     /// How many machines form the cluster.
     fn expected(&self) -> usize {
         self.only.map_or(self.expect as usize, BTreeSet::len)
     }
 
-    fn is_fresh(&self, heard: &Heard) -> bool {
+    fn is_fresh(&self, heard: &ReceivedHello) -> bool {
         self.now.saturating_sub(heard.at) <= self.patience
     }
 
-    fn fresh_of(&self, key: &Fingerprint) -> Option<&'a Heard> {
+    fn fresh_of(&self, key: &Fingerprint) -> Option<&'a ReceivedHello> {
         self.heard.get(key).filter(|heard| self.is_fresh(heard))
     }
 
@@ -410,7 +417,7 @@ impl<'a> Situation<'a> {
     fn hosts(&self, through: Vec<Fingerprint>) -> Vec<Fingerprint> {
         let keeps = |key: &Fingerprint| {
             let heard = self.heard.get(key);
-            heard.is_some_and(|it| matches!(it.hello.standing, Standing::Member(_)))
+            heard.is_some_and(|it| matches!(it.hello.standing, BootstrapState::Member(_)))
         };
         let hosts: Vec<_> = through.iter().copied().filter(keeps).collect();
         if hosts.is_empty() { through } else { hosts }
@@ -427,7 +434,7 @@ impl<'a> Situation<'a> {
         let me = self.me.fingerprint();
         let formed = self.seen().any(|(_, hello)| hello.standing.cluster().is_some());
         let forming = self.seen().any(|(_, hello)| {
-            matches!(&hello.standing, Standing::Blank { accepted: Some(set) } if set.machines.contains_key(&me))
+            matches!(&hello.standing, BootstrapState::Blank { accepted: Some(set) } if set.machines.contains_key(&me))
         });
         if !self.standing.is_free() || formed || forming {
             return None;
@@ -475,13 +482,15 @@ impl<'a> Situation<'a> {
     fn accepted(&self, set: &MemberSet) -> Vec<Intent> {
         let me = self.me.fingerprint();
         let others = || set.machines.keys().filter(|key| **key != me);
-        let standing = |key| self.heard.get(key).map(|heard: &Heard| &heard.hello.standing);
+        let standing = |key| self.heard.get(key).map(|heard: &ReceivedHello| &heard.hello.standing);
         let elsewhere = |key| {
-            standing(key).and_then(Standing::cluster).is_some_and(|cluster| cluster != set.cluster)
+            standing(key)
+                .and_then(BootstrapState::cluster)
+                .is_some_and(|cluster| cluster != set.cluster)
         };
         let is_member =
-            |key| matches!(standing(key), Some(Standing::Member(of)) if *of == set.cluster);
-        let has_accepted = |key| matches!(standing(key), Some(Standing::Blank { accepted: Some(other) }) if other == set);
+            |key| matches!(standing(key), Some(BootstrapState::Member(of)) if *of == set.cluster);
+        let has_accepted = |key| matches!(standing(key), Some(BootstrapState::Blank { accepted: Some(other) }) if other == set);
         if others().any(is_member) || others().all(has_accepted) {
             return vec![Intent::Initialise];
         }

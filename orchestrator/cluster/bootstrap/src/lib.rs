@@ -1,4 +1,4 @@
-//! How machines become a cluster, and how one more becomes part of it: [`decision`] decides, [`Formation`] does it.
+//! How machines become a cluster, and how one more becomes part of it: [`decision`] decides, [`Bootstrapper`] does it.
 //!
 //! ```text
 //!   Greetings ── hellos ──► Formation ── hello, proposals, join ──► OtherMachines
@@ -6,23 +6,23 @@
 //!        StandingFiles ◄┘  └── proposals of others
 //! ```
 //!
-//! Job: one [`Formation`] per machine, by which what it decides on, what is on its disk and what it says are the same. The node and
-//! the simulator run the same code; what they differ in (time, sessions, the store's runtime) is [`Host`], [`Greetings`] and
-//! [`OtherMachines`]. No runtime, no clock, no randomness. A machine's name and pod addresses in the cluster are the API's to give.
+//! Job: one [`Bootstrapper`] per machine, by which what it decides on, what is on its disk and what it says are the same. The node and
+//! the simulator run the same code; what they differ in (time, sessions, the store's runtime) is [`Host`], [`HelloSource`] and
+//! [`BootstrapPeers`]. No runtime, no clock, no randomness. A machine's name and pod addresses in the cluster are the API's to give.
 //!
 //! # Invariants
 //!
-//! - What is accepted is durable before it is said or answered: [`StandingFiles`].
+//! - What is accepted is durable before it is said or answered: [`StateFiles`].
 //! - A standing changes under one lock, which is held from the decision until the disk has it. So a future of this crate is
 //!   run to its end or dies with its program: one that is dropped half-way leaves a disk that its program does not know.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-pub mod bugs;
 pub mod decision;
-mod formation;
-mod seat;
-mod standing;
+mod driver;
+mod membership;
+pub mod planted_bugs;
+mod state_files;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,15 +32,15 @@ use futures::future::BoxFuture;
 use podium_store::StoreError;
 
 pub use decision::{
-    ClusterId, Fingerprint, Heard, Hearing, Hello, Joined, MachineIdentity, MemberSet, Order,
-    Quorum, Refusal, Standing, conflict, quorum,
+    BootstrapState, ClusterId, Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse,
+    MachineIdentity, MemberSet, Quorum, ReceivedHello, RejectReason, conflict, quorum,
 };
-pub use formation::{Formation, FormationConfig, Look, alone, members};
-pub use seat::{ListedMember, MemberList, Place, Seat, Turn};
-pub use standing::StandingFiles;
+pub use driver::{Bootstrapper, FormationConfig, ReconcileResult, alone, members};
+pub use membership::{ListedMember, LogPosition, MemberList, MembershipAction, MembershipState};
+pub use state_files::StateFiles;
 
 /// Hellos by the keys of their machines.
-pub type Hellos = BTreeMap<Fingerprint, Heard>;
+pub type Hellos = BTreeMap<Fingerprint, ReceivedHello>;
 
 /// The machine: its clock, its randomness, its store.
 pub trait Host: Send + Sync {
@@ -61,7 +61,7 @@ pub trait Host: Send + Sync {
 }
 
 /// What a machine hears.
-pub trait Greetings: Send + Sync {
+pub trait HelloSource: Send + Sync {
     /// The last hello of each machine to which there was a session.
     fn heard(&self) -> Hellos;
 
@@ -70,7 +70,7 @@ pub trait Greetings: Send + Sync {
 }
 
 /// The other machines.
-pub trait OtherMachines: Send + Sync {
+pub trait BootstrapPeers: Send + Sync {
     /// Says this from now on.
     fn say(&self, hello: Hello);
 
@@ -78,7 +78,11 @@ pub trait OtherMachines: Send + Sync {
     fn propose(&self, to: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>>;
 
     /// Asks a machine for a place in its cluster.
-    fn join(&self, to: Fingerprint, me: MachineIdentity) -> BoxFuture<'_, Result<Joined, String>>;
+    fn join(
+        &self,
+        to: Fingerprint,
+        me: MachineIdentity,
+    ) -> BoxFuture<'_, Result<JoinResponse, String>>;
 
     /// What went wrong last with another machine, if it still does.
     fn complaint(&self) -> Option<String>;

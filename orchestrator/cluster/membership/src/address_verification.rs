@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
-use podium_api::client::{Refusal, SharedClient};
+use podium_api::client::{ApiError, SharedClient};
 use podium_peer::Peers;
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
 use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, Step, object};
-use podium_uplink::directory;
-use podium_uplink::follow::{self, Follower};
+use podium_uplink::informer::{self, Informer};
+use podium_uplink::machine_directory;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Until an address that has not answered is called again; doubled each time. And between rounds, whatever workers write.
@@ -33,7 +33,7 @@ const ADDRESSES_MAX: usize = 8;
 
 /// What a machine says, and has not proven.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Claim {
+struct ClaimedAddresses {
     key: Vec<u8>,
     addresses: Vec<IpAddr>,
     /// Who was off is called as soon as it is back.
@@ -41,8 +41,8 @@ struct Claim {
 }
 
 /// A claim, and when it is looked at next.
-struct Open {
-    claim: Claim,
+struct PendingCheck {
+    claim: ClaimedAddresses,
     due: Instant,
     wait: Duration,
 }
@@ -54,8 +54,8 @@ pub fn prove(
     peers: Arc<Peers>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut machines = Follower::new(state, ObjectKey::prefix(&resources::MACHINES, None));
-        let mut open: BTreeMap<follow::Id, Open> = BTreeMap::new();
+        let mut machines = Informer::new(state, ObjectKey::prefix(&resources::MACHINES, None));
+        let mut open: BTreeMap<informer::Id, PendingCheck> = BTreeMap::new();
         loop {
             let due = open.values().map(|it| it.due).min();
             let news = tokio::select! {
@@ -65,11 +65,14 @@ pub fn prove(
                     continue;
                 }
             };
-            for (id, machine) in follow::with_gone::<Machine>(&news, open.keys()) {
+            for (id, machine) in informer::with_gone::<Machine>(&news, open.keys()) {
                 match machine.as_ref().and_then(claim) {
                     Some(claim) if open.get(&id).is_some_and(|it| it.claim == claim) => {}
                     Some(claim) => {
-                        open.insert(id, Open { claim, due: Instant::now(), wait: WAIT_LEAST });
+                        open.insert(
+                            id,
+                            PendingCheck { claim, due: Instant::now(), wait: WAIT_LEAST },
+                        );
                     }
                     None => drop(open.remove(&id)),
                 }
@@ -79,7 +82,11 @@ pub fn prove(
 }
 
 /// Calls those that have been due the longest.
-async fn round(open: &mut BTreeMap<follow::Id, Open>, client: &SharedClient, peers: &Peers) {
+async fn round(
+    open: &mut BTreeMap<informer::Id, PendingCheck>,
+    client: &SharedClient,
+    peers: &Peers,
+) {
     let now = Instant::now();
     let mut due: Vec<_> = open.iter_mut().filter(|(_, it)| it.due <= now).collect();
     due.sort_by_key(|(_, it)| it.due);
@@ -104,23 +111,23 @@ async fn note(
     name: &str,
     key: &[u8],
     met: &BTreeSet<IpAddr>,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let path = ObjectKey::new(resources::MACHINES, "", name);
     let Some(mut object) = client.get(&path).await? else { return Ok(()) };
     let machine = podium_types::from_value::<Machine>(&object).ok();
-    let same = machine.filter(|machine| directory::entry(machine).key == key);
+    let same = machine.filter(|machine| machine_directory::entry(machine).key == key);
     let Some(proven) = same.and_then(|machine| proven(&machine, met)) else { return Ok(()) };
     object::set_annotation(&mut object, PROVEN_ADDRESSES, Some(&proven));
     client.call(Step::Update { key: path, subresource: None, object }).await.map(drop)
 }
 
-fn claim(machine: &Machine) -> Option<Claim> {
-    let (key, proven) = (directory::entry(machine).key, machine.proven_addresses());
+fn claim(machine: &Machine) -> Option<ClaimedAddresses> {
+    let (key, proven) = (machine_directory::entry(machine).key, machine.proven_addresses());
     let (claimed, proven) = (machine.claimed_addresses(), proven.unwrap_or_default());
     let addresses: Vec<IpAddr> = claimed.difference(&proven).copied().take(ADDRESSES_MAX).collect();
     let boot = machine.status.as_ref().and_then(|status| status.boot_id.clone());
     let is_open = !machine.votes() && !key.is_empty() && !addresses.is_empty();
-    is_open.then_some(Claim { key, addresses, boot })
+    is_open.then_some(ClaimedAddresses { key, addresses, boot })
 }
 
 /// What is to be noted of a machine that was met at these addresses, if anything. What it has given up is proven no more.

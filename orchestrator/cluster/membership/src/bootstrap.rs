@@ -1,7 +1,7 @@
 //! The surroundings of `podium_bootstrap` on a node, and what a member does beside it.
 //!
-//! [`Formation`] answers the other machines. After the store is made it pins the members' keys for the transport, and tells who is
-//! missing when there is no leader: the console, and the API's clients ([`Leaders`]).
+//! [`NodeBootstrap`] answers the other machines. After the store is made it pins the members' keys for the transport, and tells who is
+//! missing when there is no leader: the console, and the API's clients ([`LeaderMonitor`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,15 +10,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use podium_api::seams::{Clock as _, Leaders, Silence, SystemClock};
+use podium_api::host_traits::{Clock as _, LeaderMonitor, Leaderless, SystemClock};
 use podium_bootstrap::{
-    self, ClusterId, Fingerprint, FormError, FormationConfig, Greetings, Hello, Hellos, Host,
-    Joined, MachineIdentity, MemberList, MemberSet, OtherMachines, Place, Quorum, Standing,
+    self, BootstrapPeers, BootstrapState, ClusterId, Fingerprint, FormError, FormationConfig,
+    Hello, HelloSource, Hellos, Host, JoinResponse, LogPosition, MachineIdentity, MemberList,
+    MemberSet, Quorum,
 };
 use podium_control_plane::RaftStore;
-use podium_peer::{Applicant, Peers, Pinned, Protocol, Services, Session};
+use podium_peer::{JoiningMachine, Peers, PinnedKeys, Protocol, Services, Session};
 use podium_store::{Member, MemberId, Message, Status, StoreError, StoreHandle as _};
-use podium_uplink::directory;
+use podium_uplink::machine_directory;
 use podium_uplink::voters::{self, Voters};
 use tokio::sync::watch;
 
@@ -37,22 +38,22 @@ pub trait NodeSessions: Send + Sync {
 /// Takes machines into the cluster.
 pub trait JoinHandler: Send + Sync {
     /// Takes in this machine, whose key was proven; the error says why it does not.
-    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>>;
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>>;
 }
 
 /// What a node stands on.
-pub(crate) struct NodeGround {
+pub(crate) struct NodeHost {
     begun: Instant,
     store: Arc<RaftStore>,
 }
 
-impl NodeGround {
+impl NodeHost {
     pub(crate) fn new(store: Arc<RaftStore>) -> Self {
         Self { begun: Instant::now(), store }
     }
 }
 
-impl Host for NodeGround {
+impl Host for NodeHost {
     fn now(&self) -> Duration {
         self.begun.elapsed()
     }
@@ -73,9 +74,9 @@ impl Host for NodeGround {
 }
 
 /// What the peers hear.
-struct Heard(watch::Receiver<Hellos>);
+struct PeerHellos(watch::Receiver<Hellos>);
 
-impl Greetings for Heard {
+impl HelloSource for PeerHellos {
     fn heard(&self) -> Hellos {
         self.0.borrow().clone()
     }
@@ -93,13 +94,13 @@ impl Greetings for Heard {
 }
 
 /// The other machines, and the console.
-pub struct Others {
+pub struct PeerClient {
     pub peers: Arc<Peers>,
     /// One line on what is not well; none when all is.
     pub trouble: watch::Sender<Option<String>>,
 }
 
-impl OtherMachines for Others {
+impl BootstrapPeers for PeerClient {
     fn say(&self, hello: Hello) {
         self.peers.say(hello);
     }
@@ -108,7 +109,11 @@ impl OtherMachines for Others {
         Box::pin(self.peers.propose(to, set))
     }
 
-    fn join(&self, to: Fingerprint, me: MachineIdentity) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(
+        &self,
+        to: Fingerprint,
+        me: MachineIdentity,
+    ) -> BoxFuture<'_, Result<JoinResponse, String>> {
         Box::pin(self.peers.join(to, me))
     }
 
@@ -131,8 +136,8 @@ impl OtherMachines for Others {
 }
 
 /// See the module.
-pub struct Formation {
-    former: podium_bootstrap::Formation,
+pub struct NodeBootstrap {
+    former: podium_bootstrap::Bootstrapper,
     store: Arc<RaftStore>,
     /// The store of a worker that takes a seat.
     pub learner: OnceLock<Arc<RaftStore>>,
@@ -143,16 +148,16 @@ pub struct Formation {
     /// On a machine without a replica: the latest term of the store that it was told of.
     pub told_term: AtomicU64,
     /// That nobody leads, if nobody does.
-    silence: watch::Sender<Option<Silence>>,
+    silence: watch::Sender<Option<Leaderless>>,
     /// Gives join_handler, once this machine is a member.
     pub join_handler: OnceLock<Arc<dyn JoinHandler>>,
     /// Sessions of other nodes, once there is somebody to serve them.
     pub sessions: OnceLock<Arc<dyn NodeSessions>>,
 }
 
-impl Formation {
+impl NodeBootstrap {
     pub fn new(founding: FormationConfig, store: Arc<RaftStore>, voters: Voters) -> Arc<Self> {
-        let former = podium_bootstrap::Formation::new(founding);
+        let former = podium_bootstrap::Bootstrapper::new(founding);
         let (join_handler, sessions) = (OnceLock::new(), OnceLock::new());
         Arc::new(Self {
             former,
@@ -173,7 +178,7 @@ impl Formation {
     }
 
     /// That nobody leads the store, if nobody does.
-    pub fn silence(&self) -> Option<Silence> {
+    pub fn silence(&self) -> Option<Leaderless> {
         self.silence.borrow().clone()
     }
 
@@ -184,20 +189,20 @@ impl Formation {
 
     /// Forms the cluster with others or joins theirs, if this machine is in none; returns how it stands then: as a member or a
     /// worker.
-    pub(crate) async fn form(&self, others: &Others) -> Result<Standing, FormError> {
-        self.former.listen(Arc::new(Heard(others.peers.heard())));
+    pub(crate) async fn form(&self, others: &PeerClient) -> Result<BootstrapState, FormError> {
+        self.former.listen(Arc::new(PeerHellos(others.peers.heard())));
         self.former.form(others).await
     }
 
     /// Says hello as a worker; never returns.
-    pub(crate) async fn greet(self: Arc<Self>, others: Others) -> ! {
+    pub(crate) async fn greet(self: Arc<Self>, others: PeerClient) -> ! {
         self.former.greet(&others).await
     }
 
     /// Learns from the store who belongs to it.
     pub fn count(&self) {
         let (at, membership) = self.store.settled_members();
-        let at = Place::from(at);
+        let at = LogPosition::from(at);
         self.members.send_if_modified(|known| {
             let news = known.at != at || known.members.is_empty();
             if news {
@@ -209,7 +214,7 @@ impl Formation {
 
     /// Pins the members for the transport. Damage may have cost the store the knowledge of who they are; then it is mended by
     /// the `first`.
-    pub fn pin(&self, others: &Others, cluster: ClusterId, first: &[Member]) {
+    pub fn pin(&self, others: &PeerClient, cluster: ClusterId, first: &[Member]) {
         let members = self.store.status().membership.members;
         let pins = match members.is_empty() {
             true => pinned(cluster, first.iter()),
@@ -221,7 +226,7 @@ impl Formation {
     /// Says hello as a member, pins the members, and tells what keeps the cluster from serving; never returns.
     pub(crate) async fn keep(
         self: Arc<Self>,
-        others: Others,
+        others: PeerClient,
         cluster: ClusterId,
         first: &[Member],
     ) -> ! {
@@ -260,7 +265,7 @@ impl Formation {
         let began = now.checked_sub(length).unwrap_or(now);
         self.silence.send_if_modified(|known| {
             let since = known.as_ref().map_or(began, |known| known.since);
-            let silence = why.map(|why| Silence { since, why: why.clone() });
+            let silence = why.map(|why| Leaderless { since, why: why.clone() });
             let news = *known != silence;
             *known = silence;
             news
@@ -293,7 +298,7 @@ impl Formation {
     ) -> BTreeMap<Fingerprint, String> {
         let heard = self.former.heard();
         // Whoever has not been heard since this machine's boot is known by the objects of the cluster.
-        let known = directory::names(&self.store.local());
+        let known = machine_directory::names(&self.store.local());
         let name = |member: &Member| {
             let key = Fingerprint::of(&member.public_key);
             let name = heard.get(&key).map(|heard| &heard.hello.machine.name);
@@ -317,13 +322,13 @@ impl Formation {
 }
 
 /// The members for the transport.
-fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> Pinned {
+fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> PinnedKeys {
     let keys = members.map(|member| (member.id, member.public_key.clone())).collect();
-    Pinned { cluster: Some(cluster), keys }
+    PinnedKeys { cluster: Some(cluster), keys }
 }
 
-impl Leaders for Formation {
-    fn silent(&self) -> BoxFuture<'_, Silence> {
+impl LeaderMonitor for NodeBootstrap {
+    fn silent(&self) -> BoxFuture<'_, Leaderless> {
         let mut silence = self.silence.subscribe();
         Box::pin(async move {
             loop {
@@ -340,7 +345,7 @@ impl Leaders for Formation {
     }
 }
 
-impl Services for Formation {
+impl Services for NodeBootstrap {
     fn propose(&self, from: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(self.former.consider(from, set))
     }
@@ -349,7 +354,7 @@ impl Services for Formation {
         Box::pin(self.former.narrow(only))
     }
 
-    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
         Box::pin(async move {
             match self.join_handler.get() {
                 Some(join_handler) => join_handler.join(applicant).await,

@@ -2,7 +2,7 @@
 //!
 //! Both are on STATE, made once, never used again for another. The id is another one if the machine gets a seat in the store later
 //! ([`crate::promotion`]); the key never is. What cluster the machine belongs to is in
-//! `podium_bootstrap::StandingFiles`; the cluster's authority is in the store (`podium_pki::ca`).
+//! `podium_bootstrap::StateFiles`; the cluster's authority is in the store (`podium_pki::ca`).
 
 use std::path::Path;
 

@@ -1,10 +1,10 @@
-//! Waits for this machine's place in the cluster: see `podium_api::client::Enrolment`. A machine that had its place before need not ask
+//! Waits for this machine's place in the cluster: see `podium_api::client::JoinRequest`. A machine that had its place before need not ask
 //! anybody, so its pods' network is there before a quorum is.
 
 use std::time::Duration;
 
 use podium_api::client::SharedClient;
-use podium_api::client::{Enrolment, EnrolmentError};
+use podium_api::client::{EnrolmentError, JoinRequest};
 use podium_link::Cidr;
 use podium_store::View;
 use tokio::sync::watch;
@@ -16,7 +16,7 @@ const TAKEN: Duration = Duration::from_secs(5);
 
 /// The machine's pod addresses. Waits until the cluster has given them; `trouble` says why it has not.
 pub async fn enrol(
-    enrolment: &Enrolment,
+    enrolment: &JoinRequest,
     client: &SharedClient,
     local: impl Fn() -> View,
     trouble: &watch::Sender<Option<String>>,
@@ -44,7 +44,7 @@ pub async fn enrol(
     }
 }
 
-async fn attempt(enrolment: &Enrolment, client: &SharedClient) -> Result<Cidr, EnrolmentError> {
+async fn attempt(enrolment: &JoinRequest, client: &SharedClient) -> Result<Cidr, EnrolmentError> {
     let range = enrolment.attempt(client).await?;
     range.parse().map_err(|_| EnrolmentError::NoAddresses(enrolment.name.clone()))
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use podium_api::Pipeline;
-use podium_api::client::Enrolment;
-use podium_api::client::{SharedClient, Voter};
-use podium_api::pipeline::joining::Application;
-use podium_bootstrap::{ClusterId, Joined, MachineIdentity};
-use podium_peer::{Applicant, Ticket, setup};
+use podium_api::client::JoinRequest;
+use podium_api::client::{LocalClient, SharedClient};
+use podium_api::pipeline::join::JoinAttempt;
+use podium_bootstrap::{ClusterId, JoinResponse, MachineIdentity};
+use podium_peer::{JoinCredential, JoiningMachine, maintenance};
 use podium_uplink::voters::Voters;
 
 use crate::bootstrap::JoinHandler;
@@ -18,7 +18,7 @@ use crate::bootstrap::JoinHandler;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// What joining takes.
-pub struct Enroller {
+pub struct JoinServer {
     /// Makes the Machine and the Node.
     pub pipeline: Pipeline,
     /// This cluster.
@@ -31,18 +31,19 @@ pub struct Enroller {
     pub in_cloud: bool,
 }
 
-impl JoinHandler for Enroller {
-    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+impl JoinHandler for JoinServer {
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
         Box::pin(async move {
             let application = application(applicant);
             self.pipeline.admit_machine(&application).await.map_err(|error| error.to_string())?;
-            let Application { name, key, may_vote, .. } = application;
-            let client: SharedClient = Arc::new(Voter::new(self.pipeline.clone(), &name));
+            let JoinAttempt { name, key, may_vote, .. } = application;
+            let client: SharedClient = Arc::new(LocalClient::new(self.pipeline.clone(), &name));
             let in_cloud = self.in_cloud;
-            let enrolment = Enrolment { name: name.clone(), key, voter: false, may_vote, in_cloud };
+            let enrolment =
+                JoinRequest { name: name.clone(), key, voter: false, may_vote, in_cloud };
             let pods = enrolment.complete(&client).await.map_err(|error| error.to_string())?;
             tracing::info!(%name, %pods, "a machine joined");
-            Ok(Joined {
+            Ok(JoinResponse {
                 cluster: self.cluster,
                 authority_pem: self.authority_pem.clone(),
                 pods: pods.to_string(),
@@ -52,14 +53,14 @@ impl JoinHandler for Enroller {
     }
 }
 
-fn application(Applicant { machine, address, ticket }: Applicant) -> Application {
+fn application(JoiningMachine { machine, address, ticket }: JoiningMachine) -> JoinAttempt {
     let (token, may_vote) = match ticket {
-        Ticket::Founding { may_vote } => (None, may_vote),
-        Ticket::Token(key) => (Some(key), true),
+        JoinCredential::Founding { may_vote } => (None, may_vote),
+        JoinCredential::Token(key) => (Some(key), true),
     };
-    let fingerprint = setup::shown(machine.fingerprint());
+    let fingerprint = maintenance::shown(machine.fingerprint());
     let MachineIdentity { name, public_key: key, .. } = machine;
-    Application { name, key, fingerprint, address, token, may_vote }
+    JoinAttempt { name, key, fingerprint, address, token, may_vote }
 }
 
 /// Sees to it that the config's token has an end. Its time runs from here, and not from when somebody first comes with it.

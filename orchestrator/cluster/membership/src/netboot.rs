@@ -49,7 +49,7 @@ impl Netboot {
             pxe_server::serve(&link, image, self.addresses.clone()).context("its ports")?;
             tracing::info!("blank machines on {link} are booted");
             let Some(client) = self.client else { return Ok(()) };
-            let desk = pending_machines::Desk {
+            let desk = pending_machines::ApprovalHandler {
                 client,
                 state: self.state,
                 addresses: self.addresses,

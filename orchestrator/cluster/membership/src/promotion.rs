@@ -10,24 +10,26 @@
 //! Nearly everything that a node runs differs with a replica, so its program begins anew; pods outlive that. A worker goes on working
 //! until it has all of the log, and is away no longer than by any other start.
 //!
-//! What follows from what was told is decided in [`podium_bootstrap::Seat`]; who gets a seat, by the leader.
+//! What follows from what was told is decided in [`podium_bootstrap::MembershipState`]; who gets a seat, by the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::pending;
-use podium_bootstrap::{ClusterId, Joined, MemberList, Place, Seat, StandingFiles, Turn};
+use podium_bootstrap::{
+    ClusterId, JoinResponse, LogPosition, MemberList, MembershipAction, MembershipState, StateFiles,
+};
 use podium_control_plane::RaftStore;
-use podium_peer::{Peers, Pinned};
+use podium_peer::{Peers, PinnedKeys};
 use podium_store::{MemberId, StoreHandle as _};
 use podium_uplink::worker::{AnyVoter, Dial as _, members};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::bootstrap::Formation;
+use crate::bootstrap::NodeBootstrap;
 use crate::identity;
-use crate::startup::{Late, Options, open_store};
+use crate::startup::{DeferredTransport, Options, open_store};
 
 /// How often a member asks whether it still is one: whoever has left gets no log that could say so. It takes a handshake of a
 /// millisecond.
@@ -36,24 +38,24 @@ const ASK: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// What taking a seat takes.
-pub struct Seating {
+pub struct MembershipContext {
     /// This machine's public identity key.
     pub key: Vec<u8>,
     /// Which cluster.
     pub cluster: ClusterId,
     /// Where its standing is kept.
-    pub files: StandingFiles,
+    pub files: StateFiles,
     /// The other machines.
     pub peers: Arc<Peers>,
     /// Hands the store what other members say.
-    pub former: Arc<Formation>,
+    pub former: Arc<NodeBootstrap>,
     /// The store's way to them.
-    pub way: Arc<Late>,
+    pub way: Arc<DeferredTransport>,
     /// How a store is opened.
     pub options: Options,
 }
 
-impl Seating {
+impl MembershipContext {
     /// On a machine without a replica: takes a seat when it is told of one. Returns when the program has to begin anew, and why.
     pub async fn take(&self, mut lists: watch::Receiver<MemberList>) -> &'static str {
         let (mut seat, told) = (self.read().await, lists.clone());
@@ -61,7 +63,7 @@ impl Seating {
             let turn = async {
                 loop {
                     let turn = seat.turn(&self.key, &lists.borrow_and_update());
-                    if turn != Turn::Stay {
+                    if turn != MembershipAction::Stay {
                         return turn;
                     }
                     if lists.changed().await.is_err() {
@@ -73,8 +75,8 @@ impl Seating {
             let new = tokio::select! {
                 () = self.learn(&seat, &told) => return "this machine has the store now",
                 turn = turn => match turn {
-                    Turn::Take(new) | Turn::Leave(new) => new,
-                    Turn::Stay => continue,
+                    MembershipAction::Take(new) | MembershipAction::Leave(new) => new,
+                    MembershipAction::Stay => continue,
                 }
             };
             self.keep(&new).await;
@@ -87,7 +89,12 @@ impl Seating {
     }
 
     /// On a machine with a replica: returns when it has no seat any more, and is a worker on its disk. `place` is what it needs as one.
-    pub async fn hold(&self, store: &RaftStore, others: &AnyVoter, place: Joined) -> &'static str {
+    pub async fn hold(
+        &self,
+        store: &RaftStore,
+        others: &AnyVoter,
+        place: JoinResponse,
+    ) -> &'static str {
         loop {
             tokio::select! {
                 () = sleep(ASK) => {}
@@ -108,18 +115,25 @@ impl Seating {
     }
 
     /// Whether a list says that this member is none any more; it is a worker on its disk then.
-    pub async fn has_left(&self, store: &RaftStore, told: &MemberList, place: &Joined) -> bool {
+    pub async fn has_left(
+        &self,
+        store: &RaftStore,
+        told: &MemberList,
+        place: &JoinResponse,
+    ) -> bool {
         let (at, membership) = store.settled_members();
-        let (mut at, me) = (Place::from(at), store.status().member);
+        let (mut at, me) = (LogPosition::from(at), store.status().member);
         // Its log may have told it itself, and then the others know no more.
         if !membership.members.contains_key(&me) {
             at.index = at.index.saturating_sub(1);
         }
-        let seat = Seat { member: Some(me.0), list: MemberList::new(at, &membership) };
-        let (Turn::Leave(seat) | Turn::Take(seat)) = seat.turn(&self.key, told) else {
+        let seat = MembershipState { member: Some(me.0), list: MemberList::new(at, &membership) };
+        let (MembershipAction::Leave(seat) | MembershipAction::Take(seat)) =
+            seat.turn(&self.key, told)
+        else {
             return false;
         };
-        let joined = Joined { voters: told.voters(), ..place.clone() };
+        let joined = JoinResponse { voters: told.voters(), ..place.clone() };
         while let Err(error) = self.files.leave(&joined, &seat).await {
             tracing::error!("{:#}", anyhow::Error::new(error));
             sleep(RETRY).await;
@@ -127,7 +141,7 @@ impl Seating {
         true
     }
 
-    async fn read(&self) -> Seat {
+    async fn read(&self) -> MembershipState {
         loop {
             match self.files.read_seat().await {
                 Ok(seat) => return seat,
@@ -137,7 +151,7 @@ impl Seating {
         }
     }
 
-    async fn keep(&self, seat: &Seat) {
+    async fn keep(&self, seat: &MembershipState) {
         while let Err(error) = self.files.keep_seat(seat).await {
             tracing::error!("{:#}", anyhow::Error::new(error));
             sleep(RETRY).await;
@@ -145,7 +159,7 @@ impl Seating {
     }
 
     /// Gets the log, if there is a seat; returns when this machine has all that was committed when it asked.
-    async fn learn(&self, seat: &Seat, told: &watch::Receiver<MemberList>) {
+    async fn learn(&self, seat: &MembershipState, told: &watch::Receiver<MemberList>) {
         let Some(member) = seat.member.map(MemberId) else { return pending().await };
         tracing::info!(%member, "taking a seat in the store");
         let store = loop {
@@ -178,12 +192,12 @@ impl Seating {
     }
 
     /// Says who may speak to this store.
-    fn pin(&self, store: &RaftStore, seat: &Seat, told: &MemberList) {
+    fn pin(&self, store: &RaftStore, seat: &MembershipState, told: &MemberList) {
         let (at, membership) = store.settled_members();
         let logged = MemberList::new(at.into(), &membership);
         let listed = seat.speakers(told, &logged).members.iter();
         let keys = listed.map(|(id, member)| (MemberId(*id), member.key.clone())).collect();
-        self.peers.pin(Pinned { cluster: Some(self.cluster), keys });
+        self.peers.pin(PinnedKeys { cluster: Some(self.cluster), keys });
     }
 }
 

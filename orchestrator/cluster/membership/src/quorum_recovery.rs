@@ -16,32 +16,32 @@ use podium_api::Status;
 use podium_api::http::Recovery;
 use podium_bootstrap::Fingerprint;
 use podium_control_plane::RaftStore;
-use podium_init::recovery::{LOST_PARAMETER, PATH, Survey};
+use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
 use podium_store::{Member, MemberId, StoreHandle as _};
 use podium_types::time::print_time;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::bootstrap::Formation;
-use crate::startup::Anew;
+use crate::bootstrap::NodeBootstrap;
+use crate::startup::RestartSender;
 
 /// Between the answer and the end of this program: whoever does not get it asks the next one.
 const ANSWERING: Duration = Duration::from_millis(500);
 
 /// See the module.
-pub struct Recoverer {
+pub struct QuorumRecovery {
     /// What this machine is called.
     pub name: String,
     /// Knows who is there.
-    pub former: Arc<Formation>,
+    pub former: Arc<NodeBootstrap>,
     /// This voter's replica.
     pub store: Arc<RaftStore>,
     /// Begins the node anew.
-    pub anew: Anew,
+    pub anew: RestartSender,
 }
 
-impl Recoverer {
-    async fn look(&self) -> Survey {
+impl QuorumRecovery {
+    async fn look(&self) -> QuorumReport {
         let answers = self.store.ask_around().await;
         let (status, silence) = (self.store.status(), self.former.silence());
         let members = status.membership.members.values();
@@ -61,7 +61,7 @@ impl Recoverer {
         let latest = voters.iter().max_by_key(|member| end(member));
         let ahead = latest.filter(|member| end(member) > self.store.last_position());
         let leader = voters.iter().find(|member| Some(member.id) == status.leader);
-        Survey {
+        QuorumReport {
             node: self.name.clone(),
             leader: leader.filter(|_| silence.is_none()).map(|member| name(member)),
             since: silence.map(|silence| print_time(silence.since)),
@@ -72,7 +72,7 @@ impl Recoverer {
         }
     }
 
-    async fn go_on_without(&self, lost: &str) -> Result<Survey, Status> {
+    async fn go_on_without(&self, lost: &str) -> Result<QuorumReport, Status> {
         let survey = self.look().await;
         if let Some(obstacle) = survey.obstacle() {
             return Err(Status::bad_request(obstacle));
@@ -100,7 +100,7 @@ impl Recoverer {
     }
 }
 
-impl Recovery for Recoverer {
+impl Recovery for QuorumRecovery {
     fn path(&self) -> &'static str {
         PATH
     }

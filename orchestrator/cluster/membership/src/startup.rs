@@ -1,7 +1,7 @@
 //! This machine's membership of its cluster: identity, store, other machines, from a disk to a member.
 //!
-//! In two steps, because the first needs no network: [`Opened`] has the store, and on a machine that expects no others the
-//! cluster too; [`Opened::meet`] finds the others, and forms the cluster with them if there is none.
+//! In two steps, because the first needs no network: [`OpenedMachine`] has the store, and on a machine that expects no others the
+//! cluster too; [`OpenedMachine::meet`] finds the others, and forms the cluster with them if there is none.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -11,22 +11,22 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::BoxFuture;
-use podium_bootstrap::{ClusterId, Joined, MachineIdentity, Standing};
-use podium_bootstrap::{FormationConfig, Host as _, StandingFiles};
+use podium_bootstrap::{BootstrapState, ClusterId, JoinResponse, MachineIdentity};
+use podium_bootstrap::{FormationConfig, Host as _, StateFiles};
 use podium_control_plane::{RaftStore, StoreOptions};
-use podium_controllers::health::Timings;
+use podium_controllers::node_health::Timings;
 use podium_node_common::atomic_file;
-use podium_peer::{Config as PeerConfig, Pace, Peers, Pinned};
+use podium_peer::{Config as PeerConfig, PeerTimeouts, Peers, PinnedKeys};
 use podium_store::disk::os::OsDisk;
 use podium_store::{Member, MemberId, Message, Role, StoreHandle as _, Transport, TransportError};
+use podium_uplink::transport::{DirectTransport, MuxTransport, VoterTransport};
 use podium_uplink::voters::{self, Voters};
-use podium_uplink::way::{Direct, Trunks, Way};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::bootstrap::{Formation, NodeGround, Others};
+use crate::bootstrap::{NodeBootstrap, NodeHost, PeerClient};
 use crate::identity::Identity;
-use crate::promotion::Seating;
+use crate::promotion::MembershipContext;
 
 /// Addresses at which other machines were found, in the folder of the identity.
 const HINTS: &str = "peers";
@@ -49,10 +49,10 @@ pub struct Options {
 }
 
 /// What is done between the end of the store and the end of this program.
-pub type Farewell = OnceLock<Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>;
+pub type ShutdownHook = OnceLock<Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>;
 
 /// Told why the program has to begin anew.
-pub type Anew = watch::Sender<Option<&'static str>>;
+pub type RestartSender = watch::Sender<Option<&'static str>>;
 
 impl Options {
     /// The folder of what makes this machine itself.
@@ -68,7 +68,7 @@ impl Options {
 }
 
 /// How other machines are found.
-pub struct Meeting {
+pub struct DiscoveryConfig {
     /// This machine's name.
     pub name: String,
     /// The cluster's token.
@@ -90,16 +90,16 @@ pub struct Meeting {
 }
 
 /// A machine whose disk was read.
-pub struct Opened {
+pub struct OpenedMachine {
     identity: Identity,
     folder: PathBuf,
-    files: StandingFiles,
-    standing: Standing,
+    files: StateFiles,
+    standing: BootstrapState,
     store: Arc<RaftStore>,
-    ground: Arc<NodeGround>,
-    way: Arc<Late>,
+    ground: Arc<NodeHost>,
+    way: Arc<DeferredTransport>,
     options: Options,
-    farewell: Arc<Farewell>,
+    farewell: Arc<ShutdownHook>,
 }
 
 /// A machine of a cluster.
@@ -111,28 +111,28 @@ pub struct Cluster {
     /// Its replica; that of a worker is blank, and shut down.
     pub store: Arc<RaftStore>,
     /// A worker's place.
-    pub joined: Option<Joined>,
+    pub joined: Option<JoinResponse>,
     /// Where that is kept.
-    pub files: StandingFiles,
+    pub files: StateFiles,
     /// Who votes, and may speak for the cluster.
     pub voters: Voters,
     /// The other machines.
     pub peers: Arc<Peers>,
     /// The way to the voters: a worker has one connection to each.
-    pub uplink: Arc<dyn Way>,
+    pub uplink: Arc<dyn VoterTransport>,
     /// Answers the other machines.
-    pub former: Arc<Formation>,
+    pub former: Arc<NodeBootstrap>,
     /// The way into the store, and out of it.
-    pub seating: Arc<Seating>,
+    pub seating: Arc<MembershipContext>,
     /// For when the store stops by itself.
-    pub farewell: Arc<Farewell>,
+    pub farewell: Arc<ShutdownHook>,
 }
 
 /// The store is opened before the other machines can be spoken to.
 #[derive(Debug, Default)]
-pub struct Late(OnceLock<Arc<dyn Transport>>);
+pub struct DeferredTransport(OnceLock<Arc<dyn Transport>>);
 
-impl Transport for Late {
+impl Transport for DeferredTransport {
     fn call(
         &self,
         to: MemberId,
@@ -148,27 +148,27 @@ impl Transport for Late {
     }
 }
 
-impl Opened {
+impl OpenedMachine {
     /// Reads the disk. A blank machine that expects no others is a cluster afterwards.
     pub async fn open(options: Options) -> anyhow::Result<Self> {
         let folder = options.identity();
         let identity = Identity::open(&folder)?;
         let disk = options.disk()?;
         let beside = disk.beside(&folder).context("open the identity's folder")?;
-        let files = StandingFiles::new(Arc::new(beside));
+        let files = StateFiles::new(Arc::new(beside));
         // What is left of a seat that this machine has no more would speak up once again.
         let seat = files.read_seat().await?.member.map(MemberId);
         if files.read_joined().await?.is_some() && seat != Some(identity.member) {
             podium_store::erase(&disk).await.context("make the store's folder blank")?;
         }
-        let way = Arc::new(Late::default());
+        let way = Arc::new(DeferredTransport::default());
         let store = open_store(&options, disk, identity.member, way.clone()).await?;
-        let ground = Arc::new(NodeGround::new(Arc::clone(&store)));
+        let ground = Arc::new(NodeHost::new(Arc::clone(&store)));
         let mut standing = files.read(store.status().role != Role::Blank).await?;
-        if let (1, Standing::Blank { accepted }) = (options.expect, &standing) {
+        if let (1, BootstrapState::Blank { accepted }) = (options.expect, &standing) {
             let me = machine(&identity, String::new());
             let alone = podium_bootstrap::alone(&*ground, &files, accepted.clone(), me).await?;
-            standing = Standing::Member(alone);
+            standing = BootstrapState::Member(alone);
         }
         let farewell = Arc::default();
         Ok(Self { identity, folder, files, standing, store, ground, way, options, farewell })
@@ -187,10 +187,10 @@ impl Opened {
     }
 
     /// Looks for the other machines, and returns when this one is a member of a cluster.
-    pub async fn meet(self, meeting: Meeting) -> anyhow::Result<Cluster> {
+    pub async fn meet(self, meeting: DiscoveryConfig) -> anyhow::Result<Cluster> {
         let Self { identity, folder, files, standing, store, ground, way, options, farewell } =
             self;
-        let pace = Pace::default().slower(options.factor);
+        let pace = PeerTimeouts::default().slower(options.factor);
         let time = Arc::clone(&ground);
         let clock: Arc<dyn Fn() -> Duration + Send + Sync> = Arc::new(move || time.now());
         let (join_handler, voters) = (files.clone(), Voters::new([]));
@@ -203,7 +203,7 @@ impl Opened {
             standing,
             ground,
         };
-        let former = Formation::new(founding, Arc::clone(&store), voters.clone());
+        let former = NodeBootstrap::new(founding, Arc::clone(&store), voters.clone());
         let hints = folder.join(HINTS);
         let config = PeerConfig {
             key: identity.key.clone(),
@@ -223,12 +223,12 @@ impl Opened {
         // Nobody else sets it.
         let _ = way.0.set(peers.transport());
         let key = identity.key.public().to_vec();
-        let others = Others { peers: Arc::clone(&peers), trouble: meeting.trouble };
+        let others = PeerClient { peers: Arc::clone(&peers), trouble: meeting.trouble };
         let standing = former.form(&others).await?;
         let id = standing.cluster().context("this machine is in no cluster")?;
         tokio::spawn(follow_addresses(Arc::downgrade(&peers), meeting.addresses));
         tokio::spawn(keep_hints(Arc::downgrade(&peers), hints));
-        let seating = Arc::new(Seating {
+        let seating = Arc::new(MembershipContext {
             key,
             cluster: id,
             files: join_handler.clone(),
@@ -238,7 +238,7 @@ impl Opened {
             options,
         });
         let joined = match standing {
-            Standing::Worker(_) => {
+            BootstrapState::Worker(_) => {
                 store.shutdown().await;
                 tokio::spawn(greet(Arc::clone(&former), others));
                 let joined =
@@ -247,10 +247,10 @@ impl Opened {
                 // Whoever was away while the store was founded anew may ask this one first.
                 let told = join_handler.read_seat().await?.list.at.term;
                 former.told_term.fetch_max(told, Ordering::Relaxed);
-                peers.pin(Pinned { cluster: Some(id), ..Pinned::default() });
+                peers.pin(PinnedKeys { cluster: Some(id), ..PinnedKeys::default() });
                 Some(joined)
             }
-            Standing::Member(_) | Standing::Blank { .. } => {
+            BootstrapState::Member(_) | BootstrapState::Blank { .. } => {
                 let first = join_handler.first_members().await?;
                 former.pin(&others, id, &first);
                 voters.are(voters::pinned(&store.status().membership));
@@ -277,18 +277,23 @@ impl Opened {
     }
 }
 
-fn uplink(peers: &Arc<Peers>, is_worker: bool, factor: u32) -> Arc<dyn Way> {
+fn uplink(peers: &Arc<Peers>, is_worker: bool, factor: u32) -> Arc<dyn VoterTransport> {
     match is_worker {
-        true => Arc::new(Trunks::new(peers.clone(), Timings::default().scaled(factor).quiet)),
-        false => Arc::new(Direct(peers.clone())),
+        true => Arc::new(MuxTransport::new(peers.clone(), Timings::default().scaled(factor).quiet)),
+        false => Arc::new(DirectTransport(peers.clone())),
     }
 }
 
-async fn keep(former: Arc<Formation>, others: Others, cluster: ClusterId, first: Vec<Member>) {
+async fn keep(
+    former: Arc<NodeBootstrap>,
+    others: PeerClient,
+    cluster: ClusterId,
+    first: Vec<Member>,
+) {
     former.keep(others, cluster, &first).await;
 }
 
-async fn greet(former: Arc<Formation>, others: Others) {
+async fn greet(former: Arc<NodeBootstrap>, others: PeerClient) {
     former.greet(others).await;
 }
 
@@ -297,7 +302,7 @@ pub(crate) async fn open_store(
     options: &Options,
     disk: OsDisk,
     member: MemberId,
-    way: Arc<Late>,
+    way: Arc<DeferredTransport>,
 ) -> anyhow::Result<Arc<RaftStore>> {
     // Alone, nobody else can lead: there is nothing to be patient for. Who was alone once may have met others since.
     let has_peers = options.expect != 1 || !read_hints(&options.identity().join(HINTS)).is_empty();

@@ -60,7 +60,7 @@ pub(crate) fn foreign(datagram: &[u8]) -> Option<Fingerprint> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proof::TokenKeys;
+    use crate::token_proof::TokenKeys;
 
     #[test]
     fn only_the_tokens_holders_announce() {

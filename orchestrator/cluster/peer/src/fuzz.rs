@@ -1,7 +1,7 @@
 //! Entrances for the fuzzer (`qemu-tests/fuzz`) to what reads the bytes of machines that have proven nothing yet. None may panic.
 
 use crate::announce::{foreign, open, seal_bytes};
-use crate::proof::{self, TokenKeys};
+use crate::token_proof::{self, TokenKeys};
 
 /// A datagram: as it came, and as somebody with the token would have sealed it.
 pub fn announcement(bytes: &[u8]) {
@@ -12,5 +12,5 @@ pub fn announcement(bytes: &[u8]) {
 
 /// The first frame that a stranger sends on a connection.
 pub fn opening(bytes: &[u8]) {
-    proof::read_opening(bytes);
+    token_proof::read_opening(bytes);
 }

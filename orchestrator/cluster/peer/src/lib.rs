@@ -28,36 +28,36 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+mod address_book;
 mod announce;
-mod book;
-mod caller;
-mod complaint;
-mod crowd;
+mod dialer;
 mod discover;
 pub mod frame;
 #[doc(hidden)]
 pub mod fuzz;
+mod handshake;
 mod identity;
-mod link;
+mod join_credential;
+mod large_cluster;
 mod listen;
-mod meet;
+pub mod maintenance;
 pub mod operator;
-mod pace;
 mod peers;
-mod pinned;
-mod proof;
-pub mod setup;
-mod ticket;
+mod pinned_keys;
+mod store_transport;
+mod timeouts;
 mod tls;
+mod token_proof;
+mod warnings;
 
-pub use caller::Caller;
-pub use crowd::Crowd;
+pub use dialer::Dialer;
 pub use identity::{IdentityError, NodeKey};
+pub use join_credential::{JoinCredential, JoinToken, JoiningMachine};
+pub use large_cluster::LargeCluster;
 pub use listen::bind;
-pub use pace::Pace;
 pub use peers::{Config, Peers, Services, StartError};
-pub use pinned::Pinned;
-pub use ticket::{Applicant, JoinToken, Ticket};
+pub use pinned_keys::PinnedKeys;
+pub use timeouts::PeerTimeouts;
 pub use tls::{Protocol, Session};
 
 /// Where machines speak to each other: TCP, and UDP for announcements.

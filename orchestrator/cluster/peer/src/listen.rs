@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use podium_bootstrap::Fingerprint;
-use podium_limits::{Bounds, Place, Shares, Strangers};
+use podium_limits::{ConnectionSlot, Quota, QuotaLimits, UnauthenticatedPool};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -19,20 +19,20 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::peers::Shared;
-use crate::tls::{Protocol, Secured};
-use crate::{link, meet};
+use crate::tls::{AuthenticatedStream, Protocol};
+use crate::{handshake, store_transport};
 
 /// Connections whose other end has not proven anything yet: each costs a TLS handshake's memory, some 40 kB.
-const STRANGERS: Bounds = Bounds { all: 64, each: 16 };
+const STRANGERS: QuotaLimits = QuotaLimits { all: 64, each: 16 };
 /// The same from addresses where machines of the cluster were found. One that starts opens some five at a time.
-const EXPECTED: Bounds = Bounds { all: 256, each: 16 };
+const EXPECTED: QuotaLimits = QuotaLimits { all: 256, each: 16 };
 /// Connections of machines of this cluster; one that was taken over must leave room for the others. A voter may carry the logs of
 /// all pods here.
-const KNOWN: Bounds = Bounds { all: 1024, each: 256 };
+const KNOWN: QuotaLimits = QuotaLimits { all: 1024, each: 256 };
 /// Those of the store's members have places of their own, which no number of workers takes.
-const MEMBERS: Bounds = Bounds { all: 1024, each: 256 };
+const MEMBERS: QuotaLimits = QuotaLimits { all: 1024, each: 256 };
 /// So have the trunks of workers, one for each, and half of the node's descriptors. One that is replaced may linger here.
-const TRUNKS: Bounds = Bounds { all: 32_768, each: 8 };
+const TRUNKS: QuotaLimits = QuotaLimits { all: 32_768, each: 8 };
 /// When thousands of machines come at once, the next is let in when one of so many has proven itself: else each would displace
 /// another, and none get in. The rest wait in the kernel…
 const HANDSHAKES: usize = EXPECTED.all / 2;
@@ -49,30 +49,30 @@ pub(crate) const SEGMENT_BYTES: u32 = 1220;
 type Closer = oneshot::Sender<Infallible>;
 
 /// A connection whose other end has proven nothing yet.
-struct Arrival {
-    place: Place<Closer>,
+struct PendingConnection {
+    place: ConnectionSlot<Closer>,
     /// Ends when it has to make room.
     displaced: oneshot::Receiver<Infallible>,
 }
 
 /// Who may be connected.
-struct Doorstep {
-    strangers: Strangers<Closer>,
-    expected: Strangers<Closer>,
-    known: Known,
+struct ConnectionLimits {
+    strangers: UnauthenticatedPool<Closer>,
+    expected: UnauthenticatedPool<Closer>,
+    known: AuthenticatedSlots,
     handshakes: Arc<Semaphore>,
 }
 
 /// The places of those who have shown a key.
 #[derive(Clone)]
-struct Known {
-    members: Shares<Fingerprint>,
-    trunks: Shares<Fingerprint>,
-    others: Shares<Fingerprint>,
+struct AuthenticatedSlots {
+    members: Quota<Fingerprint>,
+    trunks: Quota<Fingerprint>,
+    others: Quota<Fingerprint>,
 }
 
-impl Known {
-    fn places(&self, shared: &Shared, secured: &Secured) -> &Shares<Fingerprint> {
+impl AuthenticatedSlots {
+    fn places(&self, shared: &Shared, secured: &AuthenticatedStream) -> &Quota<Fingerprint> {
         match shared.pinned.borrow().member_of(&secured.key) {
             Some(_) => &self.members,
             None if secured.protocol == Protocol::Trunk => &self.trunks,
@@ -81,15 +81,15 @@ impl Known {
     }
 }
 
-impl Doorstep {
+impl ConnectionLimits {
     fn new() -> Self {
         Self {
-            strangers: Strangers::new(STRANGERS),
-            expected: Strangers::new(EXPECTED),
-            known: Known {
-                members: Shares::new(MEMBERS),
-                trunks: Shares::new(TRUNKS),
-                others: Shares::new(KNOWN),
+            strangers: UnauthenticatedPool::new(STRANGERS),
+            expected: UnauthenticatedPool::new(EXPECTED),
+            known: AuthenticatedSlots {
+                members: Quota::new(MEMBERS),
+                trunks: Quota::new(TRUNKS),
+                others: Quota::new(KNOWN),
             },
             handshakes: Arc::new(Semaphore::new(HANDSHAKES)),
         }
@@ -101,10 +101,10 @@ impl Doorstep {
     }
 
     /// Lets one more in.
-    fn enter(&self, address: IpAddr, expected: bool) -> Arrival {
+    fn enter(&self, address: IpAddr, expected: bool) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
         let those = if expected { &self.expected } else { &self.strangers };
-        Arrival { place: those.enter(address, closer), displaced }
+        PendingConnection { place: those.enter(address, closer), displaced }
     }
 
     /// Frees a descriptor, if there is one to be had.
@@ -137,7 +137,7 @@ pub fn bind(mut address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Accepts for ever; the connections end with it.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
-    let doorstep = Doorstep::new();
+    let doorstep = ConnectionLimits::new();
     let mut tasks = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
@@ -166,8 +166,11 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
 async fn connection(
     shared: &Arc<Shared>,
     stream: TcpStream,
-    (Arrival { place, displaced }, turn): (Arrival, Option<OwnedSemaphorePermit>),
-    known: &Known,
+    (PendingConnection { place, displaced }, turn): (
+        PendingConnection,
+        Option<OwnedSemaphorePermit>,
+    ),
+    known: &AuthenticatedSlots,
 ) {
     let kept = OnceLock::new();
     // Who has proven something does not have to make room any more.
@@ -183,7 +186,12 @@ async fn connection(
 }
 
 /// Finds out who is there, and serves them what they may have. `identified` is called when they are no stranger any more.
-async fn serve(shared: &Arc<Shared>, stream: TcpStream, known: &Known, identified: impl FnOnce()) {
+async fn serve(
+    shared: &Arc<Shared>,
+    stream: TcpStream,
+    known: &AuthenticatedSlots,
+    identified: impl FnOnce(),
+) {
     let Ok(remote) = stream.peer_addr() else { return };
     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
     let accept = Box::pin(shared.tls.accept(stream, remote));
@@ -199,8 +207,8 @@ async fn serve(shared: &Arc<Shared>, stream: TcpStream, known: &Known, identifie
     };
     // What few connections need is in boxes: a voter has this future once for each worker.
     match secured.protocol {
-        Protocol::Meet => Box::pin(meet::serve(shared, secured, identified)).await,
-        Protocol::Store => Box::pin(link::serve(shared, secured, identified)).await,
+        Protocol::Meet => Box::pin(handshake::serve(shared, secured, identified)).await,
+        Protocol::Store => Box::pin(store_transport::serve(shared, secured, identified)).await,
         Protocol::Setup => {}
         protocol @ (Protocol::Node
         | Protocol::Trunk
@@ -227,7 +235,7 @@ mod tests {
 
     #[tokio::test]
     async fn strangers_that_hold_everything_keep_no_machine_out() {
-        let doorstep = Doorstep::new();
+        let doorstep = ConnectionLimits::new();
         let address = |network: u8, host: u8| IpAddr::from([10, 0, network, host]);
         let flood = |network: u8| (0..=255).map(move |host| (network, host));
         let mut strangers: Vec<_> = flood(1)
@@ -237,7 +245,7 @@ mod tests {
         let mut machine = doorstep.enter(address(0, 1), true);
         strangers
             .extend(flood(3).map(|(network, host)| doorstep.enter(address(network, host), false)));
-        let open = |it: &mut Arrival| it.displaced.try_recv() == Err(TryRecvError::Empty);
+        let open = |it: &mut PendingConnection| it.displaced.try_recv() == Err(TryRecvError::Empty);
         assert!(open(&mut machine));
         assert_eq!(strangers.iter_mut().map(open).filter(|open| *open).count(), STRANGERS.all);
         assert!(doorstep.make_room());
@@ -257,9 +265,9 @@ mod tests {
 
     #[tokio::test]
     async fn who_is_known_does_not_make_room() {
-        let doorstep = Doorstep::new();
+        let doorstep = ConnectionLimits::new();
         let address = IpAddr::from([10, 0, 0, 1]);
-        let Arrival { place, mut displaced } = doorstep.enter(address, false);
+        let PendingConnection { place, mut displaced } = doorstep.enter(address, false);
         let kept = place.leave();
         let _others: Vec<_> = (0..100).map(|_| doorstep.enter(address, false)).collect();
         assert_eq!(displaced.try_recv(), Err(TryRecvError::Empty));

@@ -10,11 +10,11 @@ use podium_bootstrap::Fingerprint;
 use tokio::time::timeout;
 
 use crate::frame::{self, FrameError};
+use crate::handshake::{FRAME_BYTES, Reply, ReplyV1, Request, RequestV1};
 use crate::identity::{IdentityError, NodeKey};
-use crate::meet::{FRAME_BYTES, Reply, ReplyV1, Request, RequestV1};
-use crate::pace::Pace;
-use crate::proof::{ProofError, Side, TokenKeys, VoterToken, exchange};
-use crate::tls::{Protocol, Secured, Tls};
+use crate::timeouts::PeerTimeouts;
+use crate::tls::{AuthenticatedStream, Protocol, Tls};
+use crate::token_proof::{ProofError, Side, TokenKeys, VoterToken, exchange};
 
 /// What the operator is called in the machines' logs.
 const NAME: &str = "operator";
@@ -80,10 +80,10 @@ pub enum OperatorError {
     },
 }
 
-struct Met {
+struct ConnectedMachine {
     address: SocketAddr,
     name: String,
-    session: Secured,
+    session: AuthenticatedStream,
 }
 
 /// Has exactly the machines at these addresses form a cluster, though their config expects more; gives their names. The
@@ -95,12 +95,12 @@ pub async fn form(
     token: &[u8],
     voter_token: Option<&[u8]>,
     addresses: &[SocketAddr],
-    pace: Pace,
+    pace: PeerTimeouts,
 ) -> Result<Vec<String>, OperatorError> {
     let key = NodeKey::from_pkcs8(&NodeKey::generate()?)?;
     let tls = Tls::new(&key, pace.patience)?;
     let (tokens, voters) = (TokenKeys::new(token), voter_token.map(VoterToken::new));
-    let mut machines: BTreeMap<Fingerprint, Met> = BTreeMap::new();
+    let mut machines: BTreeMap<Fingerprint, ConnectedMachine> = BTreeMap::new();
     for address in addresses.iter().copied() {
         let mut session = connect(&tls, address, &pace).await?;
         let me = (key.fingerprint(), NAME);
@@ -111,13 +111,15 @@ pub async fn form(
             ProofError::Frame(source) => OperatorError::Broken { address, source },
         })?;
         let key = session.fingerprint;
-        if let Some(first) = machines.insert(key, Met { address, name: name.clone(), session }) {
+        if let Some(first) =
+            machines.insert(key, ConnectedMachine { address, name: name.clone(), session })
+        {
             return Err(OperatorError::Same { first: first.address, second: address, name });
         }
     }
     let only = machines.keys().copied().collect();
     let request = Request::V1(RequestV1::Narrow(only));
-    for Met { address, name, session } in machines.values_mut() {
+    for ConnectedMachine { address, name, session } in machines.values_mut() {
         let broken = |source| OperatorError::Broken { address: *address, source };
         frame::say(&mut session.stream, &request, pace.patience).await.map_err(broken)?;
         let answer = frame::hear(&mut session.stream, FRAME_BYTES, pace.patience).await;
@@ -132,7 +134,11 @@ pub async fn form(
     Ok(machines.into_values().map(|met| met.name).collect())
 }
 
-async fn connect(tls: &Tls, address: SocketAddr, pace: &Pace) -> Result<Secured, OperatorError> {
+async fn connect(
+    tls: &Tls,
+    address: SocketAddr,
+    pace: &PeerTimeouts,
+) -> Result<AuthenticatedStream, OperatorError> {
     let silent = |source| OperatorError::Unreachable { address, source };
     let connected = timeout(pace.connect, tls.connect(address, Protocol::Meet)).await;
     connected.map_err(|_| silent(None))?.map_err(|error| silent(Some(error)))

@@ -10,24 +10,25 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use podium_bootstrap::{
-    Fingerprint, Heard, Hearing, Hello, Joined, MachineIdentity, MemberSet, Order,
+    Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse, MachineIdentity, MemberSet,
+    ReceivedHello,
 };
 use podium_store::{MemberId, Message, Transport};
 use socket2::SockRef;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::book::Book;
-use crate::complaint::Complaints;
-use crate::crowd::Crowd;
+use crate::address_book::AddressBook;
+use crate::handshake::{self, Command, GOSSIP_MAX, HelloFrame};
 use crate::identity::NodeKey;
-use crate::link::{self, Call, Lane, PeerTransport};
-use crate::meet::{self, Command, GOSSIP_MAX, HelloFrame};
-use crate::pace::Pace;
-use crate::pinned::Pinned;
-use crate::proof::{TokenKeys, VoterToken};
-use crate::ticket::{Applicant, JoinToken};
-use crate::tls::{Protocol, Secured, Session, Tls};
+use crate::join_credential::{JoinToken, JoiningMachine};
+use crate::large_cluster::LargeCluster;
+use crate::pinned_keys::PinnedKeys;
+use crate::store_transport::{self, Call, PeerTransport, TrafficClass};
+use crate::timeouts::PeerTimeouts;
+use crate::tls::{AuthenticatedStream, Protocol, Session, Tls};
+use crate::token_proof::{TokenKeys, VoterToken};
+use crate::warnings::RateLimitedWarnings;
 use crate::{discover, listen};
 
 /// What a machine needs to speak to others.
@@ -51,8 +52,8 @@ pub struct Config {
     /// Whether machines are looked for by multicast.
     pub multicast: bool,
     /// How fast.
-    pub pace: Pace,
-    /// The monotonic clock, which [`Heard::at`] is of.
+    pub pace: PeerTimeouts,
+    /// The monotonic clock, which [`ReceivedHello::at`] is of.
     pub clock: Arc<dyn Fn() -> Duration + Send + Sync>,
     /// The first hello.
     pub hello: Hello,
@@ -67,7 +68,7 @@ pub trait Services: Send + Sync {
     fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>>;
 
     /// A machine wants a place in the cluster. `Err` says why it gets none.
-    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>>;
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>>;
 
     /// A message of a member of the store; `None` while there is no store here.
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>>;
@@ -106,7 +107,7 @@ pub enum StartError {
 }
 
 /// The hello that is said now.
-pub(crate) struct Said {
+pub(crate) struct CurrentHello {
     hello: Hello,
     count: u64,
 }
@@ -140,7 +141,7 @@ impl Sessions {
 }
 
 /// The queues of the store's connections; none any more when the peers are shut down.
-type Links = BTreeMap<(MemberId, Lane), mpsc::Sender<Call>>;
+type Links = BTreeMap<(MemberId, TrafficClass), mpsc::Sender<Call>>;
 
 /// What all tasks share.
 pub(crate) struct Shared {
@@ -150,20 +151,20 @@ pub(crate) struct Shared {
     pub(crate) tokens: TokenKeys,
     pub(crate) voter_token: Option<VoterToken>,
     pub(crate) join_token: Option<JoinToken>,
-    pub(crate) pace: Pace,
+    pub(crate) pace: PeerTimeouts,
     pub(crate) services: Arc<dyn Services>,
-    pub(crate) complaints: Complaints,
+    pub(crate) complaints: RateLimitedWarnings,
     pub(crate) sessions: Sessions,
     pub(crate) book_news: Notify,
     pub(crate) addresses: watch::Sender<Vec<IpAddr>>,
-    pub(crate) said: watch::Sender<Said>,
-    pub(crate) pinned: watch::Sender<Pinned>,
-    pub(crate) crowd: watch::Sender<Option<Crowd>>,
+    pub(crate) said: watch::Sender<CurrentHello>,
+    pub(crate) pinned: watch::Sender<PinnedKeys>,
+    pub(crate) crowd: watch::Sender<Option<LargeCluster>>,
     pub(crate) budget: Semaphore,
-    heard: watch::Sender<BTreeMap<Fingerprint, Heard>>,
-    hearing: Mutex<Hearing>,
+    heard: watch::Sender<BTreeMap<Fingerprint, ReceivedHello>>,
+    hearing: Mutex<HelloTracker>,
     links: Mutex<Option<Links>>,
-    book: Mutex<Book>,
+    book: Mutex<AddressBook>,
     clock: Arc<dyn Fn() -> Duration + Send + Sync>,
     pub(crate) port: u16,
     epoch: u64,
@@ -209,18 +210,18 @@ impl Peers {
             join_token: config.join_token.as_deref().map(JoinToken::new),
             pace,
             services,
-            complaints: Complaints::default(),
+            complaints: RateLimitedWarnings::default(),
             sessions: Sessions::default(),
             book_news: Notify::new(),
             addresses: watch::Sender::new(config.addresses),
-            said: watch::Sender::new(Said { hello: config.hello, count: 0 }),
-            pinned: watch::Sender::new(Pinned::default()),
+            said: watch::Sender::new(CurrentHello { hello: config.hello, count: 0 }),
+            pinned: watch::Sender::new(PinnedKeys::default()),
             crowd: watch::Sender::new(None),
-            budget: Semaphore::new(link::BUDGET_UNITS),
+            budget: Semaphore::new(store_transport::BUDGET_UNITS),
             heard: watch::Sender::new(BTreeMap::new()),
             hearing: Mutex::default(),
             links: Mutex::new(Some(BTreeMap::new())),
-            book: Mutex::new(Book::new(me, (pace.retry_min, pace.retry_max))),
+            book: Mutex::new(AddressBook::new(me, (pace.retry_min, pace.retry_max))),
             clock: config.clock,
             port: local.port(),
             epoch: u64::from_le_bytes(epoch),
@@ -245,7 +246,7 @@ impl Peers {
         self.shared.said.send_if_modified(|said| {
             let news = said.hello != hello;
             if news {
-                *said = Said { hello, count: said.count.saturating_add(1) };
+                *said = CurrentHello { hello, count: said.count.saturating_add(1) };
             }
             news
         });
@@ -253,7 +254,7 @@ impl Peers {
 
     /// The last hello of each machine to which there was a session.
     #[must_use]
-    pub fn heard(&self) -> watch::Receiver<BTreeMap<Fingerprint, Heard>> {
+    pub fn heard(&self) -> watch::Receiver<BTreeMap<Fingerprint, ReceivedHello>> {
         self.shared.heard.subscribe()
     }
 
@@ -274,7 +275,7 @@ impl Peers {
     ///
     /// # Errors
     /// Its reason, or that it cannot be reached.
-    pub async fn join(&self, to: Fingerprint, me: MachineIdentity) -> Result<Joined, String> {
+    pub async fn join(&self, to: Fingerprint, me: MachineIdentity) -> Result<JoinResponse, String> {
         let unreachable = || "there is no session to it".to_owned();
         let session = self.shared.sessions.lock().get(&to).cloned().ok_or_else(unreachable)?;
         let (answer, answered) = oneshot::channel();
@@ -313,7 +314,7 @@ impl Peers {
     }
 
     /// Who belongs to the store, from now on.
-    pub fn pin(&self, pinned: Pinned) {
+    pub fn pin(&self, pinned: PinnedKeys) {
         self.shared.pinned.send_if_modified(|known| {
             let news = *known != pinned;
             if news {
@@ -324,7 +325,7 @@ impl Peers {
     }
 
     /// Whether the cluster is a crowd from now on, and of whom.
-    pub fn set_crowd(&self, crowd: Option<Crowd>) {
+    pub fn set_crowd(&self, crowd: Option<LargeCluster>) {
         self.shared.crowd.send_replace(crowd);
     }
 
@@ -379,7 +380,7 @@ async fn dial(shared: Arc<Shared>) {
             shared.book().due(now, |key| sessions.contains_key(key) || !circle.meets(key))
         };
         for address in due {
-            tasks.spawn(meet::dial(Arc::clone(&shared), address));
+            tasks.spawn(handshake::dial(Arc::clone(&shared), address));
         }
         let next = shared.book().next();
         let wait = next.map_or(shared.pace.hello, |at| at.saturating_sub(now));
@@ -396,7 +397,7 @@ impl Shared {
         (self.clock)()
     }
 
-    pub(crate) fn book(&self) -> MutexGuard<'_, Book> {
+    pub(crate) fn book(&self) -> MutexGuard<'_, AddressBook> {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -414,7 +415,7 @@ impl Shared {
         let mut news = false;
         {
             let mut book = self.book();
-            for address in addresses.iter().take(crate::book::PER_MACHINE_MAX) {
+            for address in addresses.iter().take(crate::address_book::PER_MACHINE_MAX) {
                 news |= book.learn(*address, key, false, now);
             }
         }
@@ -447,7 +448,7 @@ impl Shared {
             self.learn(addresses, Some(*other));
         }
         let now = self.now();
-        let order = Order { epoch: frame.epoch, count: frame.count };
+        let order = HelloSequence { epoch: frame.epoch, count: frame.count };
         let mut hearing = self.hearing.lock().unwrap_or_else(PoisonError::into_inner);
         self.heard
             .send_if_modified(|heard| hearing.hear(heard, (key, frame.hello, order), asked, now));
@@ -460,7 +461,7 @@ impl Shared {
         key: &[u8],
         addresses: &[SocketAddr],
         protocol: Protocol,
-    ) -> Result<Secured, String> {
+    ) -> Result<AuthenticatedStream, String> {
         let mut last = "no address of it is known".to_owned();
         let mut attempts: FuturesUnordered<_> = addresses
             .iter()
@@ -487,12 +488,13 @@ impl Shared {
     }
 
     /// The queue to a member.
-    pub(crate) fn link(self: &Arc<Self>, to: MemberId, lane: Lane) -> mpsc::Sender<Call> {
+    pub(crate) fn link(self: &Arc<Self>, to: MemberId, lane: TrafficClass) -> mpsc::Sender<Call> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         match links.as_mut() {
-            Some(links) => {
-                links.entry((to, lane)).or_insert_with(|| link::start(Arc::clone(self), to)).clone()
-            }
+            Some(links) => links
+                .entry((to, lane))
+                .or_insert_with(|| store_transport::start(Arc::clone(self), to))
+                .clone(),
             // After the end: a queue that nobody reads.
             None => mpsc::channel(1).0,
         }

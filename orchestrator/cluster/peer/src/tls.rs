@@ -83,7 +83,7 @@ impl Protocol {
 
 /// A connection whose other end has proven its key.
 #[derive(Debug)]
-pub(crate) struct Secured {
+pub(crate) struct AuthenticatedStream {
     pub(crate) stream: TlsStream<TcpStream>,
     pub(crate) protocol: Protocol,
     /// The other end's key (SubjectPublicKeyInfo, DER).
@@ -116,9 +116,9 @@ impl Session {
     }
 }
 
-impl From<Secured> for Session {
-    fn from(secured: Secured) -> Self {
-        let Secured { stream, key, fingerprint, remote, .. } = secured;
+impl From<AuthenticatedStream> for Session {
+    fn from(secured: AuthenticatedStream) -> Self {
+        let AuthenticatedStream { stream, key, fingerprint, remote, .. } = secured;
         Self { stream, key, fingerprint, remote }
     }
 }
@@ -154,7 +154,11 @@ impl Tls {
     }
 
     /// Connects; no time limit of its own.
-    pub(crate) async fn connect(&self, to: SocketAddr, protocol: Protocol) -> io::Result<Secured> {
+    pub(crate) async fn connect(
+        &self,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> io::Result<AuthenticatedStream> {
         self.secure(TcpStream::connect(to).await?, to, protocol).await
     }
 
@@ -164,7 +168,7 @@ impl Tls {
         stream: TcpStream,
         to: SocketAddr,
         protocol: Protocol,
-    ) -> io::Result<Secured> {
+    ) -> io::Result<AuthenticatedStream> {
         self.tune(&stream);
         let mut client = self.client.clone();
         let offered = [Some(protocol), (protocol == Protocol::Trunk).then_some(Protocol::Node)];
@@ -183,7 +187,7 @@ impl Tls {
         let key = shown(session.peer_certificates())?;
         let fingerprint = Fingerprint::of(&key);
         let stream = TlsStream::Client(stream);
-        Ok(Secured { stream, protocol, key, fingerprint, remote: to, exported })
+        Ok(AuthenticatedStream { stream, protocol, key, fingerprint, remote: to, exported })
     }
 
     /// The server's side; no time limit of its own.
@@ -191,7 +195,7 @@ impl Tls {
         &self,
         stream: TcpStream,
         remote: SocketAddr,
-    ) -> io::Result<Secured> {
+    ) -> io::Result<AuthenticatedStream> {
         self.tune(&stream);
         let stream = self.acceptor.accept(stream).await?;
         let session = stream.get_ref().1;
@@ -203,7 +207,7 @@ impl Tls {
         let key = shown(session.peer_certificates())?;
         let fingerprint = Fingerprint::of(&key);
         let stream = TlsStream::Server(stream);
-        Ok(Secured { stream, protocol, key, fingerprint, remote, exported })
+        Ok(AuthenticatedStream { stream, protocol, key, fingerprint, remote, exported })
     }
 
     /// A peer that lost its power says nothing: the kernel is to notice, and to give up what is unacknowledged.

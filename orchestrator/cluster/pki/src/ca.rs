@@ -24,9 +24,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use futures::future::BoxFuture;
-use podium_api::rotation::Ring;
-use podium_api::seams::{Ids as _, SystemIds};
-use podium_api::{authentication, changes};
+use podium_api::host_traits::{IdSource as _, SystemIds};
+use podium_api::key_rotation::RotationRing;
+use podium_api::{authentication, key_watch};
 use podium_store::{Guard, Operation, StoreError, StoreHandle, Transaction, TransactionId, View};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
@@ -38,40 +38,40 @@ use rustls::sign::CertifiedKey;
 use time::{Date, Month, OffsetDateTime};
 use tokio::sync::watch;
 
-pub(crate) use client_certificate::{CLIENT_LIFE, ClientWish};
+pub(crate) use client_certificate::{CLIENT_LIFE, ClientCertRequest};
 pub(crate) use node_certificate::LIFE as NODE_LIFE;
-pub use rotation::Turner;
-pub use rotation_requests::{FEATURE, Orders};
-pub use serving_certificate::{ServerNames, Shown};
-pub use trust_bundle::Published;
+pub use rotation::RotationController;
+pub use rotation_requests::{FEATURE, RotationHandler};
+pub use serving_certificate::{ServerNames, ServingCertificate};
+pub use trust_bundle::PublishedKeys;
 
 use renewal::Renewal;
-use root::Root;
-use serving_certificate::Issued;
+use root::RootCa;
+use serving_certificate::IssuedCertificate;
 
 /// What an authority is for.
 #[derive(Clone, Copy)]
-struct Purpose {
+struct CaPurpose {
     /// Where it is kept: outside of `/registry/`, where no object of the API is.
     key: &'static str,
     name: &'static str,
 }
 
-const CLUSTER: Purpose =
-    Purpose { key: authentication::client_certificate::AUTHORITY, name: "podium-cluster" };
+const CLUSTER: CaPurpose =
+    CaPurpose { key: authentication::client_certificate::AUTHORITY, name: "podium-cluster" };
 /// Until the store has a leader.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// An authority as it is kept.
-type Roots = Ring<Root>;
+type Roots = RotationRing<RootCa>;
 
 /// The cluster's certificate authority.
-pub struct Authority {
-    purpose: Purpose,
+pub struct CertificateAuthority {
+    purpose: CaPurpose,
     roots: watch::Sender<Arc<Roots>>,
 }
 
-impl Purpose {
+impl CaPurpose {
     fn read(self, view: &View) -> anyhow::Result<Option<Roots>> {
         let Some(record) = view.get(self.key) else { return Ok(None) };
         let roots: Roots =
@@ -99,18 +99,18 @@ impl Purpose {
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// The cluster's authority, which the first voter to ask makes. Waits for a leader if this replica does not have it.
     pub async fn obtain(store: &dyn StoreHandle) -> anyhow::Result<Self> {
         Self::obtain_for(CLUSTER, store).await
     }
 
-    async fn obtain_for(purpose: Purpose, store: &dyn StoreHandle) -> anyhow::Result<Self> {
+    async fn obtain_for(purpose: CaPurpose, store: &dyn StoreHandle) -> anyhow::Result<Self> {
         loop {
             if let Some(roots) = purpose.read(&store.local())? {
                 return Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) });
             }
-            let first = serde_json::to_vec(&Roots::alone(Root::make(purpose, None)?, None))?;
+            let first = serde_json::to_vec(&Roots::alone(RootCa::make(purpose, None)?, None))?;
             match purpose.begin(store, &first).await {
                 Ok(()) => continue,
                 Err(StoreError::Stopped { reason }) => bail!("the store has stopped: {reason}"),
@@ -126,7 +126,7 @@ impl Authority {
             loop {
                 let seen = store.local().revision();
                 self.take(&*store);
-                changes::of(&*store, &[self.purpose.key], seen).await;
+                key_watch::of(&*store, &[self.purpose.key], seen).await;
             }
         })
     }
@@ -164,7 +164,7 @@ impl Authority {
     }
 
     /// A certificate for a node's API, by which the node is also a client of others.
-    fn issue(&self, names: &ServerNames) -> anyhow::Result<Issued> {
+    fn issue(&self, names: &ServerNames) -> anyhow::Result<IssuedCertificate> {
         let mut parameters = CertificateParams::new(names.dns()?)?;
         parameters.subject_alt_names.extend(names.addresses().into_iter().map(SanType::IpAddress));
         parameters.distinguished_name = subject(&names.node);
@@ -174,7 +174,7 @@ impl Authority {
     }
 
     /// A new key for this process, and a certificate for it.
-    fn with_new_key(&self, mut parameters: CertificateParams) -> anyhow::Result<Issued> {
+    fn with_new_key(&self, mut parameters: CertificateParams) -> anyhow::Result<IssuedCertificate> {
         let (key, roots) = (KeyPair::generate()?, self.roots());
         // Clients that know only a root which does not lead on are served by it for as long as it is trusted.
         let last_of_its_line = roots.others.iter().map(|it| &it.key).find(|it| !it.leads_on());
@@ -187,11 +187,11 @@ impl Authority {
         chain.extend(root.lineage()?);
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
         let certified = Arc::new(CertifiedKey::new(chain, any_ecdsa_type(&key)?));
-        Ok(Issued { certified, until, by: roots })
+        Ok(IssuedCertificate { certified, until, by: roots })
     }
 
     /// Whether what it has issued for this process need not be renewed.
-    fn is_fresh(&self, issued: &Issued) -> bool {
+    fn is_fresh(&self, issued: &IssuedCertificate) -> bool {
         Arc::ptr_eq(&issued.by, &self.roots())
             && !Renewal::of(serving_certificate::LIFE)
                 .is_due(issued.until, OffsetDateTime::now_utc())
@@ -222,10 +222,10 @@ fn never() -> anyhow::Result<OffsetDateTime> {
 }
 
 #[cfg(test)]
-impl Authority {
+impl CertificateAuthority {
     /// One that no store has.
-    fn make(purpose: Purpose) -> anyhow::Result<Self> {
-        let roots = Roots::alone(Root::make(purpose, None)?, None);
+    fn make(purpose: CaPurpose) -> anyhow::Result<Self> {
+        let roots = Roots::alone(RootCa::make(purpose, None)?, None);
         Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) })
     }
 

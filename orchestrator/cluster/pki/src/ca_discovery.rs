@@ -1,21 +1,21 @@
-//! Answers who asks for the cluster's authority with the token alone; see `podium_init::authority`.
+//! Answers who asks for the cluster's authority with the token alone; see `podium_init::ca_discovery`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use podium_init::authority;
+use podium_init::ca_discovery;
 use ring::{digest, hmac};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
 /// What an answer is made from.
-pub struct Prover {
+pub struct CaDiscoveryHandler {
     key: hmac::Key,
     authority_pem: Box<dyn Fn() -> String + Send + Sync>,
     server: Box<dyn Fn() -> CertificateDer<'static> + Send + Sync>,
 }
 
-impl Prover {
+impl CaDiscoveryHandler {
     /// `token` proves; `authority_pem` tells the roots, and `server` the certificate that this node shows.
     pub fn new(
         token: &[u8],
@@ -36,11 +36,11 @@ impl Prover {
         let pem = (self.authority_pem)();
         // The proof names the first root. The others come from the same server, on the same connection.
         let first = sha256(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?);
-        let statement = authority::statement(&nonce, &server, &first);
+        let statement = ca_discovery::statement(&nonce, &server, &first);
         let proof = hmac::sign(&self.key, &statement);
         Some(json!({
-            authority::CERTIFICATE_FIELD: pem,
-            authority::PROOF_FIELD: URL_SAFE_NO_PAD.encode(proof),
+            ca_discovery::CERTIFICATE_FIELD: pem,
+            ca_discovery::PROOF_FIELD: URL_SAFE_NO_PAD.encode(proof),
         }))
     }
 }
@@ -54,16 +54,16 @@ fn sha256(bytes: &[u8]) -> [u8; 32] {
 mod tests {
     use super::*;
 
-    fn prover(token: &[u8], server: &'static [u8]) -> Prover {
+    fn prover(token: &[u8], server: &'static [u8]) -> CaDiscoveryHandler {
         let pem = || podium_types::kinds::certificates::pem::write([b"ca".to_vec()]);
-        Prover::new(token, pem, move || CertificateDer::from(server))
+        CaDiscoveryHandler::new(token, pem, move || CertificateDer::from(server))
     }
 
     #[test]
     fn the_proof_depends_on_the_token_the_server_and_the_nonce() {
-        let nonce = |fill: u8| URL_SAFE_NO_PAD.encode([fill; authority::NONCE_BYTES]);
-        let proof = |prover: Prover, nonce: &str| {
-            prover.answer(nonce).expect("an answer")[authority::PROOF_FIELD].clone()
+        let nonce = |fill: u8| URL_SAFE_NO_PAD.encode([fill; ca_discovery::NONCE_BYTES]);
+        let proof = |prover: CaDiscoveryHandler, nonce: &str| {
+            prover.answer(nonce).expect("an answer")[ca_discovery::PROOF_FIELD].clone()
         };
         let one = proof(prover(b"token", b"server"), &nonce(1));
         assert_eq!(one, proof(prover(b"token", b"server"), &nonce(1)));

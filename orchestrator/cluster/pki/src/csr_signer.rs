@@ -15,17 +15,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
 use podium_api::authentication::certificate_request::{CLIENT_SIGNER, CertificateRequest};
-use podium_api::{Pipeline, User, authentication, calls};
+use podium_api::{Pipeline, User, authentication, step_executor};
 use podium_node_common::quarantine;
 use podium_store::Record;
 use podium_types::kind::resources;
 use podium_types::kinds::certificates::certificate_signing_request::{APPROVED, DENIED, FAILED};
 use podium_types::{ObjectKey, Step, object};
-use podium_uplink::follow::{Follower, News};
+use podium_uplink::informer::{Informer, InformerEvent};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use crate::ca::{Authority, CLIENT_LIFE, ClientWish};
+use crate::ca::{CLIENT_LIFE, CertificateAuthority, ClientCertRequest};
 
 /// Signers for kubelets.
 const NODE_SIGNERS: [&str; 2] =
@@ -36,15 +36,15 @@ const RETRY: Duration = Duration::from_secs(2);
 /// See the module.
 pub struct Signer {
     pub pipeline: Pipeline,
-    pub authority: Arc<Authority>,
+    pub authority: Arc<CertificateAuthority>,
 }
 
 /// What is to be done about a request.
-enum Verdict {
+enum SignDecision {
     /// Nothing: it is not approved, not for this signer, or done.
     Leave,
     /// Its certificate is to be signed.
-    Sign(Box<ClientWish>),
+    Sign(Box<ClientCertRequest>),
     /// It cannot be, for this reason.
     Fail(String),
 }
@@ -60,7 +60,7 @@ pub fn run(signer: Signer) -> BoxFuture<'static, ()> {
                 continue;
             }
             let prefix = ObjectKey::prefix(&resources::CERTIFICATE_SIGNING_REQUESTS, None);
-            let mut requests = Follower::new(Arc::clone(&store), prefix);
+            let mut requests = Informer::new(Arc::clone(&store), prefix);
             loop {
                 let news = tokio::select! {
                     news = requests.next() => news,
@@ -77,10 +77,12 @@ pub fn run(signer: Signer) -> BoxFuture<'static, ()> {
 
 impl Signer {
     /// Whether all that was to be written was.
-    async fn settle_all(&self, news: &News) -> bool {
+    async fn settle_all(&self, news: &InformerEvent) -> bool {
         let records: Vec<&Arc<Record>> = match news {
-            News::All(records) => records.iter().collect(),
-            News::Changes(events) => events.iter().filter_map(|it| it.record.as_ref()).collect(),
+            InformerEvent::All(records) => records.iter().collect(),
+            InformerEvent::Changes(events) => {
+                events.iter().filter_map(|it| it.record.as_ref()).collect()
+            }
         };
         let mut is_done = true;
         for record in records {
@@ -93,9 +95,9 @@ impl Signer {
         let Some(key) = ObjectKey::parse(&record.key) else { return true };
         let mut request: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let sign = || match judge(&request, OffsetDateTime::now_utc()) {
-            Verdict::Leave => None,
-            Verdict::Fail(reason) => Some(Err(reason)),
-            Verdict::Sign(wish) => {
+            SignDecision::Leave => None,
+            SignDecision::Fail(reason) => Some(Err(reason)),
+            SignDecision::Sign(wish) => {
                 Some(self.authority.sign_client(&wish).map_err(|error| format!("{error:#}")))
             }
         };
@@ -120,7 +122,7 @@ impl Signer {
         let name = key.name.clone();
         let step = Step::Update { key, subresource: Some("status"), object: request };
         let user = User::system("controller:certificate-signer");
-        match calls::make(&self.pipeline, &user, step).await {
+        match step_executor::make(&self.pipeline, &user, step).await {
             Ok(_) => true,
             // It has changed, or is gone: that is heard.
             Err(status) if [404, 409].contains(&status.code) => true,
@@ -141,31 +143,31 @@ impl Signer {
     }
 }
 
-fn judge(request: &Value, now: OffsetDateTime) -> Verdict {
+fn judge(request: &Value, now: OffsetDateTime) -> SignDecision {
     let is = |kind: &str| {
         let conditions = object::list_at(request, &["status", "conditions"]);
         conditions.iter().any(|it| it["type"] == kind && it["status"] == "True")
     };
     let certificate = object::str_at(request, &["status", "certificate"]).unwrap_or_default();
     if !is(APPROVED) || is(DENIED) || is(FAILED) || !certificate.is_empty() {
-        return Verdict::Leave;
+        return SignDecision::Leave;
     }
     let signer = object::str_at(request, &["spec", "signerName"]).unwrap_or_default();
     if NODE_SIGNERS.contains(&signer) {
         let why =
             "nodes of Podium have their certificates by their identity keys, and need no request";
-        return Verdict::Fail(why.to_owned());
+        return SignDecision::Fail(why.to_owned());
     }
     if signer != CLIENT_SIGNER {
-        return Verdict::Leave;
+        return SignDecision::Leave;
     }
     match wish(request, now) {
-        Ok(wish) => Verdict::Sign(Box::new(wish)),
-        Err(reason) => Verdict::Fail(reason),
+        Ok(wish) => SignDecision::Sign(Box::new(wish)),
+        Err(reason) => SignDecision::Fail(reason),
     }
 }
 
-fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientWish, String> {
+fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientCertRequest, String> {
     let usages = object::list_at(object, &["spec", "usages"]).iter().filter_map(Value::as_str);
     let usages: Vec<&str> = usages.collect();
     let known = ["client auth", "digital signature", "key encipherment"];
@@ -192,7 +194,7 @@ fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientWish, String> {
     let life =
         seconds.map_or(CLIENT_LIFE, |seconds| time::Duration::seconds(seconds).min(CLIENT_LIFE));
     let enciphers_keys = usages.contains(&"key encipherment");
-    Ok(ClientWish { request, enciphers_keys, until: now.saturating_add(life) })
+    Ok(ClientCertRequest { request, enciphers_keys, until: now.saturating_add(life) })
 }
 
 #[cfg(test)]

@@ -28,9 +28,9 @@ use time::OffsetDateTime;
 use tokio::sync::watch;
 
 use crate::ca::renewal::Renewal;
-use crate::ca::{NODE_LIFE, Published};
+use crate::ca::{NODE_LIFE, PublishedKeys};
 
-pub use certificate::{Held, Unfit};
+pub use certificate::{InvalidCredential, ValidCredential};
 
 /// Below the folder of the identity.
 const FOLDER: &str = "api";
@@ -40,7 +40,7 @@ const KUBECONFIG: &str = "kubeconfig";
 
 /// How often a keeper looks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct RenewalIntervals {
     /// At a certificate that is fine; clocks jump, and looking costs nothing.
     pub(crate) look: Duration,
     /// After an attempt that reached nobody.
@@ -49,7 +49,7 @@ pub(crate) struct Pace {
     pub(crate) refused: Duration,
 }
 
-impl Default for Pace {
+impl Default for RenewalIntervals {
     fn default() -> Self {
         Self {
             look: Duration::from_secs(10),
@@ -60,13 +60,13 @@ impl Default for Pace {
 }
 
 /// Keeps the credential: on the disk, and renewed.
-pub struct Keeper {
+pub struct CredentialRenewer {
     folder: PathBuf,
     node: String,
-    published: watch::Receiver<Published>,
+    published: watch::Receiver<PublishedKeys>,
     dial: Arc<dyn Dial>,
     now: Box<dyn Fn() -> OffsetDateTime + Send + Sync>,
-    pace: Pace,
+    pace: RenewalIntervals,
 }
 
 /// Why there is no new credential.
@@ -77,7 +77,7 @@ pub(crate) enum NoCredential {
     #[error(transparent)]
     Certificate(#[from] NoCertificate),
     #[error("the voter's certificate")]
-    Unfit(#[from] Unfit),
+    Unfit(#[from] InvalidCredential),
     #[error("write {path}")]
     Write {
         path: PathBuf,
@@ -86,12 +86,12 @@ pub(crate) enum NoCredential {
     },
 }
 
-impl Keeper {
+impl CredentialRenewer {
     /// For the node of this name; `identity`: the folder of the machine's identity; `dial`: the way to voters.
     pub fn new(
         identity: &Path,
         node: &str,
-        published: watch::Receiver<Published>,
+        published: watch::Receiver<PublishedKeys>,
         dial: Arc<dyn Dial>,
     ) -> Self {
         Self {
@@ -100,7 +100,7 @@ impl Keeper {
             published,
             dial,
             now: Box::new(OffsetDateTime::now_utc),
-            pace: Pace::default(),
+            pace: RenewalIntervals::default(),
         }
     }
 
@@ -152,7 +152,7 @@ impl Keeper {
     }
 
     /// What is on the disk, if it is a credential of this node by the authority as it is now.
-    pub fn read(&self) -> Option<Held> {
+    pub fn read(&self) -> Option<ValidCredential> {
         let authority_pem = self.published.borrow().authority_pem.clone();
         if atomic_file::read(&self.folder.join(AUTHORITY)).ok()?? != authority_pem.as_bytes() {
             return None;
@@ -161,7 +161,7 @@ impl Keeper {
         let read = atomic_file::read(&path).map_err(|error| error.to_string());
         let held = read.and_then(|bytes| {
             let pem = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-            let held = pem.map(|pem| Held::parse(&pem, &self.node, &authority_pem));
+            let held = pem.map(|pem| ValidCredential::parse(&pem, &self.node, &authority_pem));
             held.transpose().map_err(|error| error.to_string())
         });
         held.unwrap_or_else(|error| {
@@ -171,14 +171,14 @@ impl Keeper {
     }
 
     /// Makes a key, has it certified, and keeps both.
-    pub(crate) async fn renew(&self) -> Result<Held, NoCredential> {
+    pub(crate) async fn renew(&self) -> Result<ValidCredential, NoCredential> {
         let key = KeyPair::generate().map_err(NoCredential::Key)?;
         let request = CertificateParams::default().serialize_request(&key);
         let request = request.map_err(NoCredential::Key)?.der().to_vec();
         let certificate = certify(&*self.dial, request).await?;
         let pem = format!("{}\n{}", certificate.trim_end(), key.serialize_pem());
         let authority_pem = self.published.borrow().authority_pem.clone();
-        let held = Held::parse(&pem, &self.node, &authority_pem)?;
+        let held = ValidCredential::parse(&pem, &self.node, &authority_pem)?;
         std::fs::create_dir_all(&self.folder)
             .map_err(|source| NoCredential::Write { path: self.folder.clone(), source })?;
         let kubeconfig = certificate::kubeconfig(&self.node);

@@ -5,8 +5,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_agent::{
-    BoxFuture, CertificateError, CertificateSource, CertificateWish, FiledRequest, PodRef,
-    SignerAnswer,
+    BoxFuture, CertificateError, CertificateSource, PodCertificateParams, PodRef, SignerResponse,
+    SubmittedRequest,
 };
 use podium_api::client::SharedClient;
 use podium_types::kind::resources;
@@ -40,8 +40,8 @@ impl PodCertificates {
     async fn file(
         &self,
         pod: &PodRef,
-        CertificateWish { account, source }: &CertificateWish,
-    ) -> Result<FiledRequest, CertificateError> {
+        PodCertificateParams { account, source }: &PodCertificateParams,
+    ) -> Result<SubmittedRequest, CertificateError> {
         let node_uid = self.uid_of(ObjectKey::new(resources::NODES, "", &self.node)).await?;
         let account_key = ObjectKey::new(resources::SERVICE_ACCOUNTS, &pod.namespace, account);
         let account_uid = self.uid_of(account_key).await?;
@@ -64,7 +64,7 @@ impl PodCertificates {
         match self.client.call(Step::Create { resource, object }).await {
             // Otherwise the call was made twice, as its answer was lost.
             Err(refusal) if !refusal.is("AlreadyExists") => Err(failed(refusal)),
-            Ok(_) | Err(_) => Ok(FiledRequest { name, key: key.serialize_pem() }),
+            Ok(_) | Err(_) => Ok(SubmittedRequest { name, key: key.serialize_pem() }),
         }
     }
 }
@@ -73,8 +73,8 @@ impl CertificateSource for PodCertificates {
     fn request<'a>(
         &'a self,
         pod: &'a PodRef,
-        wish: &'a CertificateWish,
-    ) -> BoxFuture<'a, Result<FiledRequest, CertificateError>> {
+        wish: &'a PodCertificateParams,
+    ) -> BoxFuture<'a, Result<SubmittedRequest, CertificateError>> {
         Box::pin(self.file(pod, wish))
     }
 
@@ -82,11 +82,11 @@ impl CertificateSource for PodCertificates {
         &'a self,
         pod: &'a PodRef,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<SignerAnswer, CertificateError>> {
+    ) -> BoxFuture<'a, Result<SignerResponse, CertificateError>> {
         Box::pin(async move {
             let key = ObjectKey::new(resources::POD_CERTIFICATE_REQUESTS, &pod.namespace, name);
             let request = self.client.get(&key).await.map_err(failed)?;
-            request.as_ref().map_or(Ok(SignerAnswer::Gone), answer_of)
+            request.as_ref().map_or(Ok(SignerResponse::Gone), answer_of)
         })
     }
 }
@@ -115,22 +115,22 @@ fn new_key(key_type: &str) -> Result<(KeyPair, Vec<u8>), CertificateError> {
 }
 
 /// Both times are of other clocks than this machine's, which may show another.
-fn answer_of(request: &Value) -> Result<SignerAnswer, CertificateError> {
+fn answer_of(request: &Value) -> Result<SignerResponse, CertificateError> {
     let status = &request["status"];
     let Some(condition) = object::list_at(status, &["conditions"]).first() else {
-        return Ok(SignerAnswer::Pending);
+        return Ok(SignerResponse::Pending);
     };
     let said = |field: &str| condition[field].as_str().unwrap_or_default();
     if said("type") != ISSUED {
         let message = format!("{} ({})", said("message"), said("reason")).trim().to_owned();
-        return Ok(SignerAnswer::Refused { verdict: said("type").to_owned(), message });
+        return Ok(SignerResponse::Refused { verdict: said("type").to_owned(), message });
     }
     let chain = pem::read(status["certificateChain"].as_str().unwrap_or_default());
     let times = time_of(&status["beginRefreshAt"]).zip(object::creation_timestamp(request));
     let after = times.and_then(|(due, made)| due.duration_since(made).try_into().ok());
     let refresh_after =
         after.ok_or_else(|| failed("status.beginRefreshAt: not after the request"))?;
-    Ok(SignerAnswer::Issued { chain: pem::write(chain.map_err(failed)?), refresh_after })
+    Ok(SignerResponse::Issued { chain: pem::write(chain.map_err(failed)?), refresh_after })
 }
 
 #[cfg(test)]

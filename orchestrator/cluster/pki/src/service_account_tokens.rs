@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_agent::{BoxFuture, PodRef, PodToken, TokenError, TokenSource, TokenWish};
+use podium_agent::{BoxFuture, PodRef, PodToken, PodTokenRequest, TokenError, TokenSource};
 use podium_api::authentication::tokens::{self, KeyError};
 use podium_api::client::SharedClient;
 use podium_store::{StoreHandle, TransactionId, View};
@@ -15,7 +15,7 @@ use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::ca::Published;
+use crate::ca::PublishedKeys;
 
 /// What nodes say of themselves that can mount tokens, in `status.declaredFeatures`.
 pub const FEATURE: &str = "ServiceAccountTokens";
@@ -82,14 +82,14 @@ pub(crate) fn lacks(node: &Value, feature: &str) -> bool {
 pub struct PodTokens {
     pub client: SharedClient,
     /// Says which keys count.
-    pub published: watch::Receiver<Published>,
+    pub published: watch::Receiver<PublishedKeys>,
 }
 
 impl TokenSource for PodTokens {
     fn fetch<'a>(
         &'a self,
         pod: &'a PodRef,
-        wish: &'a TokenWish,
+        wish: &'a PodTokenRequest,
     ) -> BoxFuture<'a, Result<PodToken, TokenError>> {
         Box::pin(async move {
             let account = ObjectKey::new(

@@ -19,20 +19,20 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use podium_store::disk::os::OsDisk;
 use podium_store::{
-    Config, Electorate as _, Member, MemberId, Message, Operation, Role, Store, StoreHandle,
+    Config, Member, MemberId, MembershipAdmin as _, Message, Operation, Role, Store, StoreHandle,
     TokioRuntime, Transaction, TransactionId, Transport, TransportError,
 };
 
-type Running = Store<TokioRuntime>;
+type TokioStore = Store<TokioRuntime>;
 
 #[derive(Debug, Default)]
-struct Wire {
-    members: Mutex<BTreeMap<MemberId, Running>>,
+struct LocalNetwork {
+    members: Mutex<BTreeMap<MemberId, TokioStore>>,
     /// Nothing goes to or from this member, and nobody is told.
     silent: Mutex<Option<MemberId>>,
 }
 
-impl Wire {
+impl LocalNetwork {
     async fn carry(&self, ends: [MemberId; 2]) {
         let silent = *self.silent.lock().unwrap();
         if silent.is_some_and(|silent| ends.contains(&silent)) {
@@ -47,12 +47,12 @@ impl Wire {
 }
 
 #[derive(Debug)]
-struct End {
+struct LocalTransport {
     from: MemberId,
-    wire: Arc<Wire>,
+    wire: Arc<LocalNetwork>,
 }
 
-impl Transport for End {
+impl Transport for LocalTransport {
     fn call(
         &self,
         to: MemberId,
@@ -71,14 +71,14 @@ impl Transport for End {
     }
 }
 
-async fn start(count: u64, folder: &Path) -> (Arc<Wire>, Vec<Running>) {
-    let wire = Arc::new(Wire::default());
+async fn start(count: u64, folder: &Path) -> (Arc<LocalNetwork>, Vec<TokioStore>) {
+    let wire = Arc::new(LocalNetwork::default());
     let mut stores = Vec::new();
     for id in (1..=count).map(MemberId) {
         let disk =
             Arc::new(OsDisk::open(folder.join(id.to_string())).expect("a folder to write to"));
-        let end = Arc::new(End { from: id, wire: wire.clone() });
-        let store = Running::open(Config::new(id), disk, end).await.expect("a blank disk");
+        let end = Arc::new(LocalTransport { from: id, wire: wire.clone() });
+        let store = TokioStore::open(Config::new(id), disk, end).await.expect("a blank disk");
         wire.members.lock().unwrap().insert(id, store.clone());
         stores.push(store);
     }
@@ -90,9 +90,9 @@ async fn start(count: u64, folder: &Path) -> (Arc<Wire>, Vec<Running>) {
 }
 
 /// Whom all follow, as soon as there is one.
-async fn leader(stores: &[Running]) -> Running {
+async fn leader(stores: &[TokioStore]) -> TokioStore {
     loop {
-        let leads = |store: &&Running| store.status().role == Role::Leader;
+        let leads = |store: &&TokioStore| store.status().role == Role::Leader;
         if let Some(leader) = stores.iter().find(leads) {
             let id = leader.status().member;
             if stores.iter().all(|store| store.status().leader == Some(id)) {
@@ -112,7 +112,7 @@ fn transaction(client: u64, value: Bytes) -> Transaction {
 }
 
 /// Commits a second, and the median and 99th percentile of a commit's time.
-async fn measure(leader: &Running, clients: u64, span: Duration) -> (f64, Duration, Duration) {
+async fn measure(leader: &TokioStore, clients: u64, span: Duration) -> (f64, Duration, Duration) {
     let value = Bytes::from(vec![7; 1024]);
     let begun = Instant::now();
     let tasks = (0..clients).map(|client| {
@@ -139,7 +139,7 @@ async fn measure(leader: &Running, clients: u64, span: Duration) -> (f64, Durati
 }
 
 /// How long no write is answered when the leader falls silent or hands over, while one begins every 10 ms at each of the others.
-async fn gap(wire: &Wire, stores: &[Running], silent: bool) -> Duration {
+async fn gap(wire: &LocalNetwork, stores: &[TokioStore], silent: bool) -> Duration {
     let leader = leader(stores).await;
     let id = leader.status().member;
     let answers = Arc::new(Mutex::new(Vec::new()));

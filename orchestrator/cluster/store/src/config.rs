@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::bugs::Bugs;
+use crate::encryption::Encryption;
 use crate::history::HistoryLimits;
-use crate::keys::Encryption;
 use crate::member::{FeatureLevel, MemberId};
+use crate::planted_bugs::Bugs;
 
 /// One member's settings.
 #[derive(Debug, Clone)]

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending, ready};
 
-use crate::bugs::Bugs;
 use crate::error::StoreError;
-use crate::handle::{Role, Standing, Status, StoreHandle};
+use crate::handle::{LeaderState, Role, Status, StoreHandle};
 use crate::history::HistoryLimits;
 use crate::member::{MemberId, Membership};
+use crate::planted_bugs::Bugs;
 use crate::record::{Outcome, Revision, Transaction};
 use crate::replica::Replica;
 use crate::state::{Command, Position};
@@ -111,11 +111,11 @@ impl StoreHandle for EphemeralStore {
         }
     }
 
-    fn standing(&self) -> Standing {
-        Standing { leads: true, term: 1 }
+    fn standing(&self) -> LeaderState {
+        LeaderState { leads: true, term: 1 }
     }
 
-    fn standing_other_than(&self, seen: Standing) -> BoxFuture<'static, Standing> {
+    fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState> {
         match self.standing() == seen {
             true => pending().boxed(),
             false => ready(self.standing()).boxed(),

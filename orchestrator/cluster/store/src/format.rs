@@ -82,7 +82,7 @@ impl Kind {
 }
 
 /// A type frozen for one kind and version.
-pub(crate) trait Frozen: Serialize + DeserializeOwned {
+pub(crate) trait StableFormat: Serialize + DeserializeOwned {
     const KIND: Kind;
     const VERSION: u8;
 }
@@ -141,12 +141,12 @@ impl<'a> Frame<'a> {
         Ok(Self { kind: tags[0], version: tags[1], payload, length: HEAD_BYTES + body_bytes })
     }
 
-    pub(crate) fn is<T: Frozen>(&self) -> bool {
+    pub(crate) fn is<T: StableFormat>(&self) -> bool {
         self.kind == T::KIND as u8 && self.version == T::VERSION
     }
 
     /// Decodes a frame that [`Frame::is`] of this type.
-    pub(crate) fn decode<T: Frozen>(&self) -> Result<T, FormatError> {
+    pub(crate) fn decode<T: StableFormat>(&self) -> Result<T, FormatError> {
         let (kind, version) = (self.kind, self.version);
         if !self.is::<T>() {
             return Err(FormatError::Unknown { kind, version });
@@ -168,7 +168,7 @@ fn little(bytes: &[u8]) -> u32 {
 }
 
 /// Appends the frame of a value.
-pub(crate) fn write<T: Frozen>(value: &T, out: &mut Vec<u8>) {
+pub(crate) fn write<T: StableFormat>(value: &T, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; HEAD_BYTES]);
     out.extend_from_slice(&[T::KIND as u8, T::VERSION]);
@@ -182,7 +182,7 @@ pub(crate) fn write<T: Frozen>(value: &T, out: &mut Vec<u8>) {
 }
 
 /// The frame of a value, alone.
-pub(crate) fn to_vec<T: Frozen>(value: &T) -> Vec<u8> {
+pub(crate) fn to_vec<T: StableFormat>(value: &T) -> Vec<u8> {
     let mut out = Vec::new();
     write(value, &mut out);
     out
@@ -221,12 +221,12 @@ mod tests {
     #[test]
     fn another_kind_is_not_decoded() {
         #[derive(serde::Serialize, serde::Deserialize, Debug)]
-        struct Newer(Position);
-        impl super::Frozen for Newer {
+        struct NewerFormat(Position);
+        impl super::StableFormat for NewerFormat {
             const KIND: super::Kind = super::Kind::Vote;
             const VERSION: u8 = 9;
         }
-        let bytes = to_vec(&Newer(Position { term: 1, index: 2 }));
+        let bytes = to_vec(&NewerFormat(Position { term: 1, index: 2 }));
         let error = Frame::read(&bytes).unwrap().decode::<Vote>().unwrap_err();
         assert_eq!(error, FormatError::Unknown { kind: 16, version: 9 });
     }
@@ -248,7 +248,7 @@ mod tests {
             .postcard::<v2::Entry>("entry-2")
             .postcard::<v3::Entry>("entry-3")
             .postcard::<v3::Content>("content-3")
-            .postcard::<v3::Encrypted>("encrypted-3")
+            .postcard::<v3::EncryptionHeader>("encrypted-3")
             .postcard::<v3::Keys>("keys-3")
             .check();
     }

@@ -58,23 +58,23 @@ pub trait StoreHandle: Send + Sync {
     fn status(&self) -> Status;
 
     /// Of [`StoreHandle::status`], what costs nothing to ask for.
-    fn standing(&self) -> Standing;
+    fn standing(&self) -> LeaderState;
 
     /// Waits until the standing is another than `seen`, and gives it. Does not resolve any more
     /// once the member has stopped.
-    fn standing_other_than(&self, seen: Standing) -> BoxFuture<'static, Standing>;
+    fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState>;
 }
 
 /// Whether and when a member leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
+pub struct LeaderState {
     /// Whether it leads, as far as it knows.
     pub leads: bool,
     /// The last term in which it has voted, durably; if it leads, that one.
     pub term: u64,
 }
 
-impl Standing {
+impl LeaderState {
     /// Whether the member leads this term.
     #[must_use]
     pub fn leads_in(self, term: u64) -> bool {

@@ -176,19 +176,20 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::{MemberId, Mirror, MirrorChange, Record, StoreHandle as _};
+    use crate::{CacheChange, MemberId, Record, StoreHandle as _, WatchCache};
 
     const VALUE_BYTES: usize = 1000;
 
     /// How many revisions are kept of 3,000 that each replace one of so many values.
     fn kept(keys: u64) -> u64 {
         let limits = HistoryLimits { bytes: 100 * VALUE_BYTES, ..HistoryLimits::default() };
-        let (mirror, value) = (Mirror::new(MemberId(1), limits), Bytes::from(vec![0; VALUE_BYTES]));
+        let (mirror, value) =
+            (WatchCache::new(MemberId(1), limits), Bytes::from(vec![0; VALUE_BYTES]));
         for revision in 1..=keys + 3000 {
             let (key, at) = ((revision % keys).to_string().into(), Revision(revision));
             let value = value.clone();
             let record = Record { key, value, create_revision: at, mod_revision: at, version: 1 };
-            assert!(mirror.apply(at, vec![MirrorChange::Put(Arc::new(record))]));
+            assert!(mirror.apply(at, vec![CacheChange::Put(Arc::new(record))]));
         }
         let status = mirror.status();
         status.applied.0 - status.oldest.0

@@ -33,53 +33,53 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-mod bugs;
 mod config;
 mod consensus;
 pub mod disk;
-mod electorate;
+mod encryption;
 mod ephemeral;
+mod epoch_fence;
 mod error;
 mod fatal;
-mod fence;
 mod format;
 mod handle;
 mod history;
-mod keys;
 mod log;
 mod member;
+mod membership_admin;
 mod message;
-mod mirror;
-mod places;
+mod planted_bugs;
 mod record;
 mod replica;
 mod snapshot;
 mod state;
 mod store;
 mod transport;
+mod two_slot_file;
 mod view;
 mod watch;
+mod watch_cache;
 
-pub use bugs::{Bug, Bugs, PLANTED_BUGS};
 pub use config::{Config, LogLimits, Timings};
 pub use disk::{Disk, DiskFile};
-pub use electorate::{Electorate, MemberChange, Roll};
+pub use encryption::{Encryption, KeyStatus, erase};
 pub use ephemeral::EphemeralStore;
+pub use epoch_fence::era;
 pub use error::{StoreError, WatchError};
-pub use fence::era;
-pub use handle::{Role, Standing, Status, StoreHandle};
+pub use handle::{LeaderState, Role, Status, StoreHandle};
 pub use history::HistoryLimits;
-pub use keys::{Encryption, KeyStatus, erase};
 pub use member::{FeatureLevel, Member, MemberId, Membership};
-pub use mirror::{Intake, Mirror, MirrorChange, MirrorNews, NewsError};
+pub use membership_admin::{MemberChange, MembershipAdmin, MembershipSnapshot};
 pub use openraft::AsyncRuntime;
 pub use openraft::impls::TokioRuntime;
+pub use planted_bugs::{Bug, Bugs, PLANTED_BUGS};
 pub use record::{
     Guard, KEY_LIMIT_BYTES, OPERATION_LIMIT, Operation, Outcome, Record, Revision,
     TRANSACTION_LIMIT_BYTES, Transaction, TransactionId, VALUE_LIMIT_BYTES,
 };
 pub use state::Position;
 pub use store::Store;
-pub use transport::{Alone, Message, MessageKind, Transport, TransportError};
+pub use transport::{Message, MessageKind, NoTransport, Transport, TransportError};
 pub use view::View;
 pub use watch::{EventKind, Watch, WatchEvent};
+pub use watch_cache::{CacheChange, CacheUpdate, CacheWriter, NewsError, WatchCache};

@@ -18,8 +18,8 @@
 //! very first vote waits for the entry that says who the members are: a vote without it would keep
 //! the member from ever being initialised.
 
+mod free_space;
 pub(crate) mod recover;
-mod room;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -36,7 +36,7 @@ use openraft::storage::IOFlushed;
 
 use crate::consensus::{Entry, TypeConfig, Vote, entry_bytes, position};
 use crate::state::Position;
-use room::Room;
+use free_space::SpaceMonitor;
 use vote::VoteFile;
 
 /// What the writer is to do, in this order.
@@ -75,7 +75,7 @@ pub(crate) enum Job<R: AsyncRuntime> {
 
 /// Entries and what is known about them.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct LogCache {
     pub(crate) entries: VecDeque<Entry>,
     /// What stands in front of `entries`, purged or in a snapshot.
     pub(crate) previous: Option<Position>,
@@ -86,7 +86,7 @@ pub(crate) struct Memory {
     pub(crate) bytes: u64,
 }
 
-impl Memory {
+impl LogCache {
     fn first_index(&self) -> u64 {
         self.previous.map_or(0, |previous| previous.index.saturating_add(1))
     }
@@ -153,14 +153,14 @@ impl Memory {
 /// What the log's handle, its readers and its writer share.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
-    memory: Mutex<Memory>,
-    pub(crate) room: Room,
+    memory: Mutex<LogCache>,
+    pub(crate) room: SpaceMonitor,
     /// Why the disk takes no more of the log, or of the vote.
     pub(crate) failure: OnceLock<String>,
 }
 
 impl Shared {
-    pub(crate) fn memory(&self) -> MutexGuard<'_, Memory> {
+    pub(crate) fn memory(&self) -> MutexGuard<'_, LogCache> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -185,7 +185,7 @@ impl<R: AsyncRuntime> fmt::Debug for Log<R> {
 }
 
 impl<R: AsyncRuntime> Log<R> {
-    pub(crate) fn new(memory: Memory, vote: VoteFile) -> (Self, mpsc::UnboundedReceiver<Job<R>>) {
+    pub(crate) fn new(memory: LogCache, vote: VoteFile) -> (Self, mpsc::UnboundedReceiver<Job<R>>) {
         let (jobs, queue) = mpsc::unbounded();
         let shared = Arc::new(Shared { memory: Mutex::new(memory), ..Shared::default() });
         (Self { shared, jobs, vote: Arc::new(futures::lock::Mutex::new(vote)) }, queue)

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::fence::era;
+use crate::epoch_fence::era;
 use crate::format::convert::WrittenCommand;
-use crate::format::{self, FormatError, Frame, Frozen, HEAD_BYTES, Kind, v1, v2};
+use crate::format::{self, FormatError, Frame, HEAD_BYTES, Kind, StableFormat, v1, v2};
 use crate::member::FeatureLevel;
 use crate::state::Command;
 use crate::transport::{Message, MessageKind};
@@ -56,7 +56,7 @@ impl Message {
         })
     }
 
-    pub(crate) fn encode<T: Frozen>(kind: MessageKind, value: &T) -> Self {
+    pub(crate) fn encode<T: StableFormat>(kind: MessageKind, value: &T) -> Self {
         Self { kind, bytes: Bytes::from(format::to_vec(value)) }
     }
 
@@ -115,11 +115,11 @@ impl Message {
     }
 
     /// Whether it says to be of this type; its checksum is not looked at.
-    fn is<T: Frozen>(&self) -> bool {
+    fn is<T: StableFormat>(&self) -> bool {
         self.bytes.get(HEAD_BYTES..HEAD_BYTES + 2) == Some(&[T::KIND as u8, T::VERSION])
     }
 
-    pub(crate) fn decode<T: Frozen>(&self) -> Result<T, FormatError> {
+    pub(crate) fn decode<T: StableFormat>(&self) -> Result<T, FormatError> {
         let frame = Frame::read(&self.bytes)?;
         if frame.length != self.bytes.len() {
             return Err(FormatError::Corrupt);

@@ -14,15 +14,15 @@ use std::task::{Context, Poll, Waker};
 
 use futures::channel::oneshot;
 
-use crate::bugs::{Bug, Bugs};
 use crate::error::{StoreError, WatchError};
 use crate::history::{History, HistoryLimits};
 use crate::member::{FeatureLevel, MemberId};
-use crate::mirror::MirrorChange;
+use crate::planted_bugs::{Bug, Bugs};
 use crate::record::Revision;
 use crate::state::{Command, Position, Reply, State};
 use crate::view::View;
 use crate::watch::{Watch, WatchEvent};
+use crate::watch_cache::CacheChange;
 
 #[derive(Debug)]
 struct Watcher {
@@ -149,7 +149,7 @@ impl Replica {
     }
 
     /// Takes over changes that were decided elsewhere, all of one revision or of several up to it.
-    pub(crate) fn follow(&self, revision: Revision, changes: Vec<MirrorChange>) {
+    pub(crate) fn follow(&self, revision: Revision, changes: Vec<CacheChange>) {
         let mut inner = self.lock();
         let events = inner.state.follow(revision, changes);
         inner.publish(&events);

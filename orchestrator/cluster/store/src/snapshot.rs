@@ -7,7 +7,7 @@
 //! Every block is a frame of [`crate::format`] with its own checksum; the last holds one over
 //! all bytes, so that a file from which a whole block is missing is not taken either. A file is
 //! written under another name, synced, and renamed over the last, so there is always one that is
-//! whole. On a member with a key, all that is within [`crate::keys::file`]. Why it is not a database is in `docs/decisions/0001-own-snapshot-file.md`.
+//! whole. On a member with a key, all that is within [`crate::encryption::file`]. Why it is not a database is in `docs/decisions/0001-own-snapshot-file.md`.
 
 pub(crate) mod read;
 #[cfg(test)]
@@ -19,14 +19,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use crate::bugs::{Bug, Bugs};
 use crate::disk::{Disk, DiskFile, passes};
+use crate::encryption::Keys;
+use crate::encryption::file::OpenedFile;
 use crate::error::StoreError;
 use crate::format::{self, Frame, v1};
-use crate::keys::Keys;
-use crate::keys::file::Opened;
 use crate::member::{FeatureLevel, MemberId, Membership};
-use crate::state::{Kept, Position, State};
+use crate::planted_bugs::{Bug, Bugs};
+use crate::state::{Position, State, StoredOutcome};
 use crate::view::View;
 use read::{check, read};
 
@@ -175,7 +175,7 @@ impl Snapshots {
         Ok(snapshot)
     }
 
-    async fn write_new(&self, state: &State) -> io::Result<(Opened, u64)> {
+    async fn write_new(&self, state: &State) -> io::Result<(OpenedFile, u64)> {
         let file = self.keys.begin_file(self.disk.create(NEW).await?).await?;
         let bytes = Output::new(&file.0, self.bugs).state(self.member, state).await?;
         file.0.sync().await?;
@@ -185,12 +185,12 @@ impl Snapshots {
     }
 
     /// Begins one that arrives.
-    pub(crate) async fn begin_incoming(&self) -> io::Result<Opened> {
+    pub(crate) async fn begin_incoming(&self) -> io::Result<OpenedFile> {
         self.keys.begin_file(self.disk.create(INCOMING).await?).await
     }
 
     /// Checks one that has arrived, and makes its bytes durable.
-    pub(crate) async fn finish_incoming(&self, file: Opened) -> Result<Snapshot, StoreError> {
+    pub(crate) async fn finish_incoming(&self, file: OpenedFile) -> Result<Snapshot, StoreError> {
         file.0.sync().await.map_err(|error| StoreError::disk("syncing a snapshot", error))?;
         let (state, bytes) = check(&file.0).await?;
         Ok(describe(&state, file, bytes, true))
@@ -224,7 +224,7 @@ impl Snapshots {
     }
 }
 
-fn describe(state: &State, (file, key): Opened, bytes: u64, incoming: bool) -> Snapshot {
+fn describe(state: &State, (file, key): OpenedFile, bytes: u64, incoming: bool) -> Snapshot {
     Snapshot {
         applied: state.applied,
         membership_position: state.membership_position,
@@ -283,8 +283,8 @@ impl<'a> Output<'a> {
         let mut outcomes = Vec::new();
         for (index, id, kept) in state.outcomes.iter() {
             let outcome = match kept {
-                Kept::Committed(revision) => v1::Outcome::Committed(revision.0),
-                Kept::Refused(refused) => v1::Outcome::Refused {
+                StoredOutcome::Committed(revision) => v1::Outcome::Committed(revision.0),
+                StoredOutcome::Refused(refused) => v1::Outcome::Refused {
                     guard: refused.0 as u32,
                     current: refused.1.as_deref().map(Into::into),
                 },
@@ -301,7 +301,7 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    async fn frame<T: format::Frozen>(&mut self, value: &T) -> io::Result<()> {
+    async fn frame<T: format::StableFormat>(&mut self, value: &T) -> io::Result<()> {
         format::write(value, &mut self.pending);
         if self.pending.len() >= BLOCK_BYTES {
             self.flush().await?;

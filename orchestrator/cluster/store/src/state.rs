@@ -14,16 +14,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::bugs::{Bug, Bugs};
+use crate::epoch_fence::era;
 use crate::error::StoreError;
-use crate::fence::era;
 use crate::member::{FeatureLevel, MemberId, Membership};
-use crate::mirror::MirrorChange;
+use crate::planted_bugs::{Bug, Bugs};
 use crate::record::{Guard, Operation, Outcome, Record, Revision, Transaction};
 use crate::view::View;
 use crate::watch::{EventKind, WatchEvent};
+use crate::watch_cache::CacheChange;
 
-pub(crate) use outcomes::{Kept, Outcomes, Remembered};
+pub(crate) use outcomes::{OutcomeLookup, Outcomes, StoredOutcome};
 
 /// A store that writes a thousand times a second needs eleven days for so many revisions.
 const FOUNDING_GAP: u64 = 1_000_000_000;
@@ -181,9 +181,9 @@ impl State {
         bugs: Bugs,
     ) -> (Reply, Vec<Arc<WatchEvent>>) {
         match self.outcomes.recall(transaction.id, basis) {
-            Remembered::Outcome(outcome) => return (Reply::Outcome(outcome), Vec::new()),
-            Remembered::Forgotten => return (Reply::Expired, Vec::new()),
-            Remembered::New => {}
+            OutcomeLookup::Outcome(outcome) => return (Reply::Outcome(outcome), Vec::new()),
+            OutcomeLookup::Forgotten => return (Reply::Expired, Vec::new()),
+            OutcomeLookup::New => {}
         }
         let (outcome, events) = match self.refusal(transaction, bugs) {
             Some(refused) => (refused, Vec::new()),
@@ -235,11 +235,11 @@ impl State {
     pub(crate) fn follow(
         &mut self,
         revision: Revision,
-        changes: Vec<MirrorChange>,
+        changes: Vec<CacheChange>,
     ) -> Vec<Arc<WatchEvent>> {
         let events = changes.into_iter().filter_map(|change| match change {
-            MirrorChange::Put(record) => Some(self.place(revision, record)),
-            MirrorChange::Delete(key) => self.delete(revision, &key),
+            CacheChange::Put(record) => Some(self.place(revision, record)),
+            CacheChange::Delete(key) => self.delete(revision, &key),
         });
         let events = events.map(Arc::new).collect();
         self.view.revision = revision;

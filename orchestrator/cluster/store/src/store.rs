@@ -1,20 +1,20 @@
 //! One member of the store, running: its parts, and what is asked of it.
 //!
 //! Elsewhere: how it comes up from a disk ([`open`]), how it answers other members ([`serve`]),
-//! who the others are ([`electorate`]), how it asks them how they are ([`inquire`]), how it goes on without them ([`refound`]), when it
-//! wants to lead ([`succession`]), and what else it does unasked ([`maintain`], [`repair`], [`rotation`]).
+//! who the others are ([`membership_admin`]), how it asks them how they are ([`peer_probe`]), how it goes on without them ([`force_new_cluster`]), when it
+//! wants to lead ([`election_order`]), and what else it does unasked ([`maintenance`], [`repair`], [`key_rotation`]).
 
-mod electorate;
-mod inquire;
-mod leap;
-mod maintain;
+mod election_order;
+mod force_new_cluster;
+mod key_rotation;
+mod maintenance;
+mod membership_admin;
 mod open;
-mod refound;
+mod peer_probe;
 mod repair;
-mod rotation;
+mod revision_bump;
 mod serve;
-mod succession;
-mod ticking;
+mod ticks;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,20 +31,20 @@ use openraft::impls::ProgressResponder;
 use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::{AsyncRuntime, Raft, ReadPolicy, ServerState};
 
-use crate::bugs::Bug;
 use crate::config::Config;
 use crate::consensus::network::{CallError, call};
 use crate::consensus::state_machine::StateMachine;
 use crate::consensus::{LeaderId, Term, TypeConfig, membership};
 use crate::disk::Disk;
+use crate::encryption::Keys;
+use crate::epoch_fence::EpochFence;
 use crate::error::StoreError;
 use crate::fatal;
-use crate::fence::Fence;
 use crate::format::v1;
-use crate::handle::{Role, Standing, Status, StoreHandle};
-use crate::keys::Keys;
+use crate::handle::{LeaderState, Role, Status, StoreHandle};
 use crate::log::Log;
 use crate::member::{FeatureLevel, Member, MemberId, Membership};
+use crate::planted_bugs::Bug;
 use crate::record::{Outcome, Revision, Transaction};
 use crate::replica::Replica;
 use crate::snapshot::Snapshots;
@@ -53,7 +53,7 @@ use crate::transport::{Message, MessageKind, Transport};
 use crate::view::View;
 use crate::watch::Watch;
 use repair::Repair;
-use serve::Incoming;
+use serve::IncomingSnapshot;
 
 /// A leader that still leads has answered after so many times its lease, or the answer was lost.
 const ANSWER: u32 = 3;
@@ -76,9 +76,9 @@ struct Core<R: AsyncRuntime> {
     replica: Arc<Replica>,
     snapshots: Arc<Snapshots>,
     raft: Raft<TypeConfig<R>, StateMachine>,
-    fence: Arc<Fence>,
+    fence: Arc<EpochFence>,
     repair: Mutex<Repair>,
-    incoming: futures::lock::Mutex<Option<Incoming>>,
+    incoming: futures::lock::Mutex<Option<IncomingSnapshot>>,
     /// When the leader was last heard.
     heard: Mutex<R::Instant>,
     /// It was told to stop.
@@ -277,11 +277,11 @@ impl<R: AsyncRuntime> StoreHandle for Store<R> {
         fatal::call(|| self.core.status())
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> LeaderState {
         standing(&self.core.raft.server_metrics())
     }
 
-    fn standing_other_than(&self, seen: Standing) -> BoxFuture<'static, Standing> {
+    fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState> {
         let mut metrics = self.core.raft.server_metrics();
         async move {
             loop {
@@ -301,11 +301,11 @@ impl<R: AsyncRuntime> StoreHandle for Store<R> {
 /// The vote that is reported is the last durable one: who has just won, and leads already, is said to lead only then.
 fn standing<R: AsyncRuntime>(
     metrics: &impl WatchReceiver<R::Watch, RaftServerMetrics<TypeConfig<R>>>,
-) -> Standing {
+) -> LeaderState {
     let metrics = metrics.borrow_watched();
     let LeaderId { term, voted_for } = metrics.vote.leader_id;
     let leads = metrics.state == ServerState::Leader && voted_for == metrics.id;
-    Standing { leads, term }
+    LeaderState { leads, term }
 }
 
 impl<R: AsyncRuntime> Core<R> {

@@ -83,9 +83,9 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
 
 /// The transport of a member that has no others: nobody can be reached.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Alone;
+pub struct NoTransport;
 
-impl Transport for Alone {
+impl Transport for NoTransport {
     fn call(
         &self,
         to: MemberId,

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
-use podium_api::{Pipeline, User, calls};
-use podium_images::{Images, Place};
+use podium_api::{Pipeline, User, step_executor};
+use podium_images::{ArtifactSource, Images};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::cluster_upgrade::CLUSTER;
 use podium_types::{ClusterUpgrade, ObjectKey, OsRelease, Step};
@@ -80,12 +80,12 @@ impl Channel {
         let patch = json!({"metadata": metadata, "spec": {"version": version, "image": image}});
         let step = Step::Patch { key, subresource: None, patch };
         let user = User::system("controller:os-channel");
-        calls::make(&self.pipeline, &user, step).await.map_err(|status| status.message)?;
+        step_executor::make(&self.pipeline, &user, step).await.map_err(|status| status.message)?;
         Ok(Some(version))
     }
 
     async fn read(&self, url: &str) -> Result<Vec<u8>, String> {
-        let file = self.images.file(&Place::Url(url.to_owned())).await;
+        let file = self.images.file(&ArtifactSource::Url(url.to_owned())).await;
         let mut body = file.map_err(|error| error.to_string())?.body;
         let mut whole = Vec::new();
         while let Some(piece) = body.try_next().await.map_err(|error| error.to_string())? {

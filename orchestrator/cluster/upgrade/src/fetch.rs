@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use podium_images::{Images, Place, ReferenceError};
+use podium_images::{ArtifactSource, Images, ReferenceError};
 use podium_node_images::peer_to_peer_protocol::{self, PIECE_BYTES};
 use podium_peer::{Peers, Protocol};
 use podium_store::{StoreHandle, View};
 use podium_types::kind::resources;
 use podium_types::{Machine, ObjectKey, OsImage, OsStatus};
-use podium_uplink::directory::Directory;
+use podium_uplink::machine_directory::MachineDirectory;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -29,18 +29,18 @@ pub struct Sources {
     /// Which machines there are, and what is in their slots.
     pub state: Arc<dyn StoreHandle>,
     /// Their keys.
-    pub directory: watch::Receiver<Directory>,
+    pub directory: watch::Receiver<MachineDirectory>,
     pub peers: Arc<Peers>,
     /// The way to registries and web servers.
     pub images: Images,
 }
 
 /// An image as it comes, and how long it is, if that is known.
-pub(crate) type Offer = (Option<u64>, Body);
+pub(crate) type ImageStream = (Option<u64>, Body);
 
 impl Sources {
     /// The image from the first that has it; the error says why there is none.
-    pub(crate) async fn open(&self, image: &OsImage) -> Result<Offer, String> {
+    pub(crate) async fn open(&self, image: &OsImage) -> Result<ImageStream, String> {
         let holders = holders(&self.state.local(), &image.digest, &self.name);
         let mut last = None;
         for machine in holders {
@@ -60,7 +60,7 @@ impl Sources {
         Ok((file.bytes, body.boxed()))
     }
 
-    async fn ask(&self, machine: &str, digest: &str) -> Result<Offer, String> {
+    async fn ask(&self, machine: &str, digest: &str) -> Result<ImageStream, String> {
         let key = self.directory.borrow().get(machine).map(|entry| entry.key.clone());
         let key = key.ok_or("it is no machine of this cluster")?;
         let session = self.peers.open(&key, Protocol::Image).await?;
@@ -87,12 +87,15 @@ fn body(
     })
 }
 
-fn place_of(image: &OsImage) -> Result<Option<Place>, String> {
+fn place_of(image: &OsImage) -> Result<Option<ArtifactSource>, String> {
     Ok(match (&image.url, &image.reference) {
-        (Some(url), _) => Some(Place::Url(url.clone())),
+        (Some(url), _) => Some(ArtifactSource::Url(url.clone())),
         (None, Some(reference)) => {
             let said = |error: ReferenceError| error.to_string();
-            Some(Place::Blob(reference.parse().map_err(said)?, image.digest.parse().map_err(said)?))
+            Some(ArtifactSource::Blob(
+                reference.parse().map_err(said)?,
+                image.digest.parse().map_err(said)?,
+            ))
         }
         (None, None) => None,
     })
@@ -166,7 +169,7 @@ mod tests {
         assert_eq!(blob, format!("registry.example/podium@{digest}"));
         let url = Some("https://a/b.efi".to_owned());
         let by_url = place_of(&OsImage { url, reference, ..image.clone() });
-        assert_eq!(by_url, Ok(Some(Place::Url("https://a/b.efi".to_owned()))));
+        assert_eq!(by_url, Ok(Some(ArtifactSource::Url("https://a/b.efi".to_owned()))));
         assert!(place_of(&OsImage { reference: Some("A B".to_owned()), ..image }).is_err());
     }
 }

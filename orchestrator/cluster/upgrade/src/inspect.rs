@@ -12,7 +12,7 @@ const PIECE_BYTES: usize = 256 * 1024;
 
 /// What a file is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Examined {
+pub(crate) struct ImageInfo {
     /// `sha256:…` of all of it.
     pub(crate) digest: String,
     /// Why it would not boot, if it would not.
@@ -22,7 +22,7 @@ pub(crate) struct Examined {
 }
 
 /// A section with a digest of its own.
-struct Part {
+struct ImageSection {
     name: String,
     range: Range<usize>,
     wanted: [u8; 32],
@@ -30,7 +30,7 @@ struct Part {
 }
 
 /// Blocks for as long as it takes to read and hash the file: a second, where machines are emulated.
-pub(crate) fn examine(mut image: impl Read) -> io::Result<Examined> {
+pub(crate) fn examine(mut image: impl Read) -> io::Result<ImageInfo> {
     let mut piece = Vec::with_capacity(HEAD_BYTES);
     image.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut piece)?;
     let (mut parts, mut damage) = match parts(&piece) {
@@ -48,27 +48,27 @@ pub(crate) fn examine(mut image: impl Read) -> io::Result<Examined> {
         piece.clear();
         image.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece)?;
     }
-    for Part { name, wanted, sum, .. } in parts {
+    for ImageSection { name, wanted, sum, .. } in parts {
         if sum.finish().as_ref() != wanted {
             damage.get_or_insert_with(|| format!("its section {name} is damaged"));
         }
     }
     let digest = Digest::from_bytes(whole.finish().as_ref()).to_string();
-    Ok(Examined { digest, damage, store_level })
+    Ok(ImageInfo { digest, damage, store_level })
 }
 
-fn parts(head: &[u8]) -> Result<Vec<Part>, NotAnImage> {
+fn parts(head: &[u8]) -> Result<Vec<ImageSection>, NotAnImage> {
     let (manifest, sections) = (Manifest::read(head)?, sections(head)?);
     let part = |(name, wanted): (String, [u8; 32])| {
         let section = sections.iter().find(|section| section.name == name);
         // One that is missing has the digest of nothing.
         let range = section.map_or(0..0, |it| it.offset..it.offset.saturating_add(it.length));
-        Part { name, range, wanted, sum: Context::new(&SHA256) }
+        ImageSection { name, range, wanted, sum: Context::new(&SHA256) }
     };
     Ok(manifest.contents.into_iter().map(part).collect())
 }
 
-impl Part {
+impl ImageSection {
     /// Takes what belongs to it of the bytes that begin at `at` in the file.
     fn take(&mut self, at: usize, bytes: &[u8]) {
         let start = self.range.start.max(at) - at;
@@ -120,7 +120,7 @@ pub(super) mod tests {
         let damage = |bytes: &[u8]| examine(bytes).expect("read").damage;
         let examined = examine(whole.as_slice()).expect("read");
         let digest = Digest::of(&whole).to_string();
-        assert_eq!(examined, Examined { digest, damage: None, store_level: 7 });
+        assert_eq!(examined, ImageInfo { digest, damage: None, store_level: 7 });
         let kernel = Some("its section .linux is damaged".to_owned());
         assert_eq!(damage(&whole[..whole.len() - 1]), kernel);
         let mut changed = whole.clone();

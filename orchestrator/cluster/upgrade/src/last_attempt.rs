@@ -8,12 +8,12 @@ use podium_node_common::atomic_file;
 
 /// How often a generation of the order was booted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tried {
+pub(crate) struct BootAttempts {
     pub(crate) generation: i64,
     pub(crate) times: u32,
 }
 
-impl Tried {
+impl BootAttempts {
     /// What was noted last. A note that cannot be read is none: then the order is tried once more.
     pub(crate) fn read(note: &Path) -> Self {
         let text = fs::read_to_string(note).unwrap_or_default();
@@ -43,10 +43,10 @@ mod tests {
     fn what_was_tried_outlives_a_boot() {
         let folder = tempfile::tempdir().expect("a folder");
         let note = folder.path().join("os/tried");
-        assert_eq!(Tried::read(&note), Tried::default());
-        let tried = Tried::default().and(6).and(7).and(7);
-        assert_eq!(tried, Tried { generation: 7, times: 2 });
+        assert_eq!(BootAttempts::read(&note), BootAttempts::default());
+        let tried = BootAttempts::default().and(6).and(7).and(7);
+        assert_eq!(tried, BootAttempts { generation: 7, times: 2 });
         tried.keep(&note).expect("kept");
-        assert_eq!(Tried::read(&note), tried);
+        assert_eq!(BootAttempts::read(&note), tried);
     }
 }

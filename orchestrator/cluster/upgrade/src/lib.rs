@@ -40,28 +40,28 @@ use podium_init::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 use podium_init::protocol::SlotsStatus;
 use podium_init::slots::{Partition, SlotsError};
 use podium_node_common::{init_client, readiness};
-use podium_node_images::peer_to_peer_protocol::{self, Held};
+use podium_node_images::peer_to_peer_protocol::{self, LocalBlob};
 use podium_peer::frame::FrameError;
 use podium_store::FeatureLevel;
 use podium_types::kind::resources;
 use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, OsImage, OsOrder, OsRefusal, OsSlot, OsStatus};
-use podium_uplink::follow::{Follower, News};
+use podium_uplink::informer::{Informer, InformerEvent};
 use podium_uplink::worker::Session;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 
-use last_attempt::Tried;
-use planner::{Act, Here};
-use preflight::{Facts, of_image, of_order, refusal, room};
+use last_attempt::BootAttempts;
+use planner::{Action, Slots};
+use preflight::{PreflightInputs, of_image, of_order, refusal, room};
 use reboot_notification::announce;
-use receive::{Expected, NotTaken, receive};
-use slot_inventory::Known;
+use receive::{ExpectedImage, ReceiveError, receive};
+use slot_inventory::DigestCache;
 
 pub use fetch::Sources;
 pub use receive::Body;
-pub use slot_inventory::Shelf;
+pub use slot_inventory::SlotInventory;
 
 /// Where an image waits for its checks: in memory.
 const WAITING: &str = "/run/podium/os";
@@ -79,7 +79,7 @@ const RETRY_MIN: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// What it takes.
-pub struct Parts {
+pub struct UpgradeContext {
     /// Where images come from.
     pub sources: Sources,
     /// The API, which is told before the machine goes down.
@@ -99,12 +99,12 @@ pub struct Parts {
 }
 
 /// See the module.
-pub struct Os {
-    parts: Parts,
+pub struct OsUpgrader {
+    parts: UpgradeContext,
     running: OsImageId,
-    shelf: watch::Sender<Shelf>,
+    shelf: watch::Sender<SlotInventory>,
     status: watch::Sender<OsStatus>,
-    known: Mutex<Known>,
+    known: Mutex<DigestCache>,
     /// Held by whoever writes to the boot partition, or has PID 1 do it.
     writing: Arc<Mutex<()>>,
     giving: Semaphore,
@@ -115,7 +115,7 @@ pub struct Os {
 struct Progress {
     order: Option<OsOrder>,
     /// The way of its image into a slot, while it is on it.
-    work: JoinSet<Result<(), NotTaken>>,
+    work: JoinSet<Result<(), ReceiveError>>,
     refusals: Vec<OsRefusal>,
     /// Why it does not go on, in words.
     trouble: String,
@@ -141,10 +141,10 @@ impl Progress {
     }
 
     /// It did not work, and is tried again later.
-    fn put_off(&mut self, why: NotTaken) {
+    fn put_off(&mut self, why: ReceiveError) {
         let (refusals, trouble) = match why {
-            NotTaken::Refused(refusals) => (refusals, String::new()),
-            NotTaken::Broken(trouble) => (Vec::new(), trouble),
+            ReceiveError::Refused(refusals) => (refusals, String::new()),
+            ReceiveError::Broken(trouble) => (Vec::new(), trouble),
         };
         if (&self.refusals, &self.trouble) != (&refusals, &trouble) {
             for OsRefusal { check, found, .. } in &refusals {
@@ -160,15 +160,15 @@ impl Progress {
     }
 }
 
-impl Os {
-    /// Of this machine. Nothing happens before [`Os::run`].
-    pub fn new(parts: Parts) -> Arc<Self> {
+impl OsUpgrader {
+    /// Of this machine. Nothing happens before [`OsUpgrader::run`].
+    pub fn new(parts: UpgradeContext) -> Arc<Self> {
         let running = OsSlot { version: parts.running.to_string(), ..OsSlot::default() };
         let status = OsStatus { running: running.clone(), ..OsStatus::default() };
         Arc::new(Self {
             running: OsImageId::running(parts.running),
             parts,
-            shelf: watch::Sender::new(Shelf { running, ..Shelf::default() }),
+            shelf: watch::Sender::new(SlotInventory { running, ..SlotInventory::default() }),
             status: watch::Sender::new(status),
             known: Mutex::default(),
             writing: Arc::default(),
@@ -182,7 +182,7 @@ impl Os {
     }
 
     /// What is in the slots.
-    pub fn shelf(&self) -> watch::Receiver<Shelf> {
+    pub fn shelf(&self) -> watch::Receiver<SlotInventory> {
         self.shelf.subscribe()
     }
 
@@ -193,24 +193,24 @@ impl Os {
             // The sender lives as long as the node.
             let _ = registered.wait_for(|registered| *registered).await;
             let own = ObjectKey::new(resources::MACHINES, "", self.name()).storage_key();
-            let mut machines = Follower::new(Arc::clone(&self.parts.sources.state), own.clone());
+            let mut machines = Informer::new(Arc::clone(&self.parts.sources.state), own.clone());
             let (mut slots, mut shelf) = (self.parts.slots.clone(), self.shelf.subscribe());
             let (mut progress, mut has_loader) = (Progress::default(), false);
-            let mut tried = Tried::read(&self.parts.note);
+            let mut tried = BootAttempts::read(&self.parts.note);
             self.look().await;
             loop {
                 has_loader = has_loader || self.renew_loader().await;
                 match (self.tell(&progress, tried), progress.order.clone()) {
-                    (Act::Fetch, Some(order)) if progress.is_due() => {
+                    (Action::Fetch, Some(order)) if progress.is_due() => {
                         let os = Arc::clone(&self);
                         progress.work.spawn(async move { os.fetch(&order).await });
                     }
-                    (Act::Boot, Some(order)) if progress.is_due() => {
+                    (Action::Boot, Some(order)) if progress.is_due() => {
                         let why = self.boot(&order, &mut tried).await;
                         progress.put_off(why);
                         continue;
                     }
-                    (Act::Fetch | Act::Boot | Act::Nothing, _) => {}
+                    (Action::Fetch | Action::Boot | Action::Nothing, _) => {}
                 }
                 let due = progress.due.filter(|_| progress.work.is_empty());
                 tokio::select! {
@@ -222,7 +222,7 @@ impl Os {
                     Some(ended) = progress.work.join_next() => match ended {
                         Ok(Ok(())) => progress.done(),
                         Ok(Err(why)) => progress.put_off(why),
-                        Err(error) => progress.put_off(NotTaken::Broken(error.to_string())),
+                        Err(error) => progress.put_off(ReceiveError::Broken(error.to_string())),
                     },
                     () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                         progress.due = None;
@@ -245,10 +245,10 @@ impl Os {
         if !refusals.is_empty() {
             return Err(refusals);
         }
-        let expected = Expected { image, version: None, bytes: Some(bytes) };
+        let expected = ExpectedImage { image, version: None, bytes: Some(bytes) };
         self.obtain(expected, body, &machine).await.map_err(|not_taken| match not_taken {
-            NotTaken::Refused(refusals) => refusals,
-            NotTaken::Broken(found) => vec![refusal("image", found, "send it again")],
+            ReceiveError::Refused(refusals) => refusals,
+            ReceiveError::Broken(found) => vec![refusal("image", found, "send it again")],
         })
     }
 
@@ -261,18 +261,18 @@ impl Os {
             let weight = if layer.is_some() { 1 } else { LAYERS_FOR_AN_IMAGE };
             *place = Some(self.giving.try_acquire_many(weight).ok()?);
             let Some(layer) = layer else { return self.find(&digest).await };
-            Some(Held { bytes: layer.metadata().ok()?.len(), file: Box::new(layer) })
+            Some(LocalBlob { bytes: layer.metadata().ok()?.len(), file: Box::new(layer) })
         };
         peer_to_peer_protocol::serve(session, find).await
     }
 
-    async fn find(&self, digest: &str) -> Option<Held<Box<dyn Read + Send>>> {
+    async fn find(&self, digest: &str) -> Option<LocalBlob<Box<dyn Read + Send>>> {
         let (path, image) = (self.partition()?, self.image_with(digest)?);
         let open = move || {
             let partition = Partition::open(&path).ok()?;
             let slot = partition.slots().iter().find(|slot| slot.image == image)?;
             let file: Box<dyn Read + Send> = Box::new(partition.read(image).ok()?);
-            Some(Held { bytes: slot.bytes.into(), file })
+            Some(LocalBlob { bytes: slot.bytes.into(), file })
         };
         spawn_blocking(open).await.ok()?
     }
@@ -290,9 +290,9 @@ impl Os {
     }
 
     /// Says how far the order is; gives what is to be done.
-    fn tell(&self, progress: &Progress, tried: Tried) -> Act {
+    fn tell(&self, progress: &Progress, tried: BootAttempts) -> Action {
         let shelf = self.shelf.borrow();
-        let here = Here {
+        let here = Slots {
             running: &shelf.running,
             other: shelf.other.as_ref(),
             failed: shelf.failed.as_deref(),
@@ -332,12 +332,12 @@ impl Os {
     }
 
     /// What an image is held against; `goes_down`: whether the machine boots it.
-    async fn facts(&self, goes_down: bool) -> Facts {
+    async fn facts(&self, goes_down: bool) -> PreflightInputs {
         self.look().await;
         let looked = || (required_drivers::in_use(Path::new("/sys")), free_memory_bytes());
         let (drivers, memory_bytes) = spawn_blocking(looked).await.unwrap_or_default();
         let shelf = self.shelf.borrow().clone();
-        Facts {
+        PreflightInputs {
             name: self.name().to_owned(),
             running: self.running,
             slots: self.parts.slots.borrow().clone(),
@@ -367,70 +367,71 @@ impl Os {
         voters.map(|(name, _)| (name.clone(), readiness::is_ready(&view, name))).collect()
     }
 
-    async fn fetch(&self, order: &OsOrder) -> Result<(), NotTaken> {
+    async fn fetch(&self, order: &OsOrder) -> Result<(), ReceiveError> {
         let machine = self.facts(order.boot).await;
         let refusals = of_order(&order.image, Some(&order.version), &machine);
         if !refusals.is_empty() {
-            return Err(NotTaken::Refused(refusals));
+            return Err(ReceiveError::Refused(refusals));
         }
         let opened = self.parts.sources.open(&order.image).await;
-        let (bytes, body) = opened.map_err(NotTaken::Broken)?;
-        let expected = Expected { image: &order.image, version: Some(&order.version), bytes };
+        let (bytes, body) = opened.map_err(ReceiveError::Broken)?;
+        let expected = ExpectedImage { image: &order.image, version: Some(&order.version), bytes };
         self.obtain(expected, body, &machine).await
     }
 
     /// Gets an image into the other slot.
     async fn obtain(
         &self,
-        expected: Expected<'_>,
+        expected: ExpectedImage<'_>,
         body: Body,
-        machine: &Facts,
-    ) -> Result<(), NotTaken> {
+        machine: &PreflightInputs,
+    ) -> Result<(), ReceiveError> {
         let alone = Arc::clone(&self.writing).lock_owned().await;
         let (version, file) = receive(expected, body, machine, Path::new(WAITING)).await?;
-        let path = self.partition().ok_or_else(|| NotTaken::Broken("the slots are gone".into()))?;
+        let path =
+            self.partition().ok_or_else(|| ReceiveError::Broken("the slots are gone".into()))?;
         self.known.lock().await.retain(|(known, _), _| *known == self.running);
         let staged = spawn_blocking(move || {
             // Nobody else may write before, even if this was given up.
             let _alone = alone;
             Partition::open(&path)?.stage(version, &file)
         });
-        match staged.await.map_err(|error| NotTaken::Broken(error.to_string()))? {
+        match staged.await.map_err(|error| ReceiveError::Broken(error.to_string()))? {
             Ok(_) => {}
             Err(error @ SlotsError::NoRoom(_)) => {
                 let found = format!("{:#}", anyhow::Error::from(error));
                 return Err(refusal("room", found, "take a smaller image").into());
             }
             Err(error) => {
-                return Err(NotTaken::Broken(format!("{:#}", anyhow::Error::from(error))));
+                return Err(ReceiveError::Broken(format!("{:#}", anyhow::Error::from(error))));
             }
         }
         self.look().await;
         let holds = |slot: &OsSlot| slot.digest == expected.image.digest;
         if !self.shelf.borrow().other.as_ref().is_some_and(holds) {
             let found = format!("the slot does not hold {version}, which was written to it");
-            return Err(NotTaken::Broken(found));
+            return Err(ReceiveError::Broken(found));
         }
         tracing::info!(%version, "the other slot has an image");
         Ok(())
     }
 
     /// Has the other slot booted; returns only if that is not to be, and why.
-    async fn boot(&self, order: &OsOrder, tried: &mut Tried) -> NotTaken {
+    async fn boot(&self, order: &OsOrder, tried: &mut BootAttempts) -> ReceiveError {
         let machine = self.facts(true).await;
         let mut refusals = of_order(&order.image, Some(&order.version), &machine);
         let manifest = match self.staged(order).await {
             Ok(manifest) => manifest,
-            Err(error) => return NotTaken::Broken(format!("the other slot: {error:#}")),
+            Err(error) => return ReceiveError::Broken(format!("the other slot: {error:#}")),
         };
         // The cluster may have changed since it was put there.
         refusals.extend(of_image(&manifest, Some(&order.version), None, &machine));
         if !refusals.is_empty() {
-            return NotTaken::Refused(refusals);
+            return ReceiveError::Refused(refusals);
         }
         let _alone = self.writing.lock().await;
         if let Err(why) = announce(&*self.parts.client, self.name(), order).await {
-            return NotTaken::Broken(format!("the machine stays up: {why}"));
+            return ReceiveError::Broken(format!("the machine stays up: {why}"));
         }
         let before = *tried;
         *tried = before.and(order.generation);
@@ -447,7 +448,7 @@ impl Os {
         if let Err(error) = before.keep(&self.parts.note) {
             tracing::warn!(%error, "it stays noted that a version was tried, which was not");
         }
-        NotTaken::Broken(format!("{error:#}"))
+        ReceiveError::Broken(format!("{error:#}"))
     }
 
     /// What the image in the other slot says of itself.
@@ -485,15 +486,15 @@ impl Os {
 }
 
 /// What news say of this machine's order; nothing if they are about others.
-fn order_in(news: &News, own: &str) -> Option<Option<OsOrder>> {
+fn order_in(news: &InformerEvent, own: &str) -> Option<Option<OsOrder>> {
     let read = |value: &[u8]| serde_json::from_slice::<Machine>(value).ok()?.spec.os;
     match news {
         // Names that begin with this one's are there too.
-        News::All(records) => {
+        InformerEvent::All(records) => {
             let record = records.iter().find(|record| &*record.key == own);
             Some(record.and_then(|record| read(&record.value)))
         }
-        News::Changes(events) => {
+        InformerEvent::Changes(events) => {
             let event = events.iter().rfind(|event| &*event.key == own)?;
             Some(event.record.as_ref().and_then(|record| read(&record.value)))
         }

@@ -11,7 +11,7 @@
 
 use podium_types::{OsOrder, OsPhase, OsRefusal, OsSlot, OsStatus};
 
-use super::last_attempt::Tried;
+use super::last_attempt::BootAttempts;
 
 /// How often a version is booted for one generation of the order although nothing tells what became of it: the power may go between
 /// the order to boot and the boot.
@@ -19,7 +19,7 @@ const BOOTS_MAX: u32 = 3;
 
 /// The machine.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Here<'a> {
+pub(crate) struct Slots<'a> {
     /// What runs.
     pub(crate) running: &'a OsSlot,
     /// What is in the other slot, …
@@ -27,14 +27,14 @@ pub(crate) struct Here<'a> {
     /// …and why it does not run although it was to, if it was.
     pub(crate) failed: Option<&'a str>,
     /// The order that was booted last.
-    pub(crate) tried: Tried,
+    pub(crate) tried: BootAttempts,
     /// Why the order was refused when it was looked at last, if it was.
     pub(crate) refusals: &'a [OsRefusal],
 }
 
 /// What is to be done; also about what was refused, after a while: the reason may have passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     Nothing,
     /// Get the image, check it, and put it into the other slot.
     Fetch,
@@ -43,40 +43,40 @@ pub(crate) enum Act {
 }
 
 /// The status to publish, and what to do.
-pub(crate) fn next(order: Option<&OsOrder>, here: &Here<'_>) -> (OsStatus, Act) {
+pub(crate) fn next(order: Option<&OsOrder>, here: &Slots<'_>) -> (OsStatus, Action) {
     let status = OsStatus {
         running: here.running.clone(),
         other: here.other.cloned(),
         ..OsStatus::default()
     };
-    let Some(order) = order else { return (status, Act::Nothing) };
+    let Some(order) = order else { return (status, Action::Nothing) };
     let (phase, message, act) = judge(order, here);
     let refusals = if phase == OsPhase::Refused { here.refusals.to_vec() } else { Vec::new() };
     let (generation, message) = (order.generation, message.to_owned());
     (OsStatus { generation, phase, message, refusals, ..status }, act)
 }
 
-fn judge<'a>(order: &OsOrder, here: &Here<'a>) -> (OsPhase, &'a str, Act) {
+fn judge<'a>(order: &OsOrder, here: &Slots<'a>) -> (OsPhase, &'a str, Action) {
     let holds = |slot: &OsSlot| !slot.digest.is_empty() && slot.digest == order.image.digest;
     // Of what runs on a machine without slots only the version is known.
     let runs = here.running.digest.is_empty() && here.running.version == order.version;
     if runs || holds(here.running) {
         let phase = if here.running.blessed { OsPhase::Running } else { OsPhase::Trying };
-        return (phase, "", Act::Nothing);
+        return (phase, "", Action::Nothing);
     }
     let times = if here.tried.generation == order.generation { here.tried.times } else { 0 };
     let refused = !here.refusals.is_empty();
     match (here.other.filter(|slot| holds(slot)), here.failed) {
-        (Some(_), Some(why)) if times > 0 => (OsPhase::FellBack, why, Act::Nothing),
+        (Some(_), Some(why)) if times > 0 => (OsPhase::FellBack, why, Action::Nothing),
         (Some(_), _) if times >= BOOTS_MAX => {
             let why = "it was to boot again and again, and did not";
-            (OsPhase::FellBack, why, Act::Nothing)
+            (OsPhase::FellBack, why, Action::Nothing)
         }
-        (Some(_), _) if order.boot && refused => (OsPhase::Refused, "", Act::Boot),
-        (Some(_), _) if order.boot => (OsPhase::Booting, "", Act::Boot),
-        (Some(_), _) => (OsPhase::Staged, "", Act::Nothing),
-        (None, _) if refused => (OsPhase::Refused, "", Act::Fetch),
-        (None, _) => (OsPhase::Fetching, "", Act::Fetch),
+        (Some(_), _) if order.boot && refused => (OsPhase::Refused, "", Action::Boot),
+        (Some(_), _) if order.boot => (OsPhase::Booting, "", Action::Boot),
+        (Some(_), _) => (OsPhase::Staged, "", Action::Nothing),
+        (None, _) if refused => (OsPhase::Refused, "", Action::Fetch),
+        (None, _) => (OsPhase::Fetching, "", Action::Fetch),
     }
 }
 
@@ -102,53 +102,53 @@ mod tests {
         let refusal = [OsRefusal { check: "room".to_owned(), ..OsRefusal::default() }];
         let damaged = OsSlot { digest: String::new(), ..on_trial.clone() };
         let unknown = OsSlot { version: "0.2.0".to_owned(), ..OsSlot::default() };
-        let usual = Here {
+        let usual = Slots {
             running: &old,
             other: None,
             failed: None,
-            tried: Tried::default(),
+            tried: BootAttempts::default(),
             refusals: &[],
         };
-        let staged = Here { other: Some(&on_trial), ..usual };
-        let tried = |generation, times| Tried { generation, times };
+        let staged = Slots { other: Some(&on_trial), ..usual };
+        let tried = |generation, times| BootAttempts { generation, times };
         for (boot, here, phase, act) in [
-            (true, usual, OsPhase::Fetching, Act::Fetch),
-            (true, Here { refusals: &refusal, ..usual }, OsPhase::Refused, Act::Fetch),
-            (false, staged, OsPhase::Staged, Act::Nothing),
-            (true, staged, OsPhase::Booting, Act::Boot),
-            (true, Here { refusals: &refusal, ..staged }, OsPhase::Refused, Act::Boot),
-            (true, Here { tried: tried(7, 1), ..staged }, OsPhase::Booting, Act::Boot),
-            (true, Here { tried: tried(7, 3), ..staged }, OsPhase::FellBack, Act::Nothing),
-            (true, Here { running: &on_trial, ..usual }, OsPhase::Trying, Act::Nothing),
-            (true, Here { running: &new, ..usual }, OsPhase::Running, Act::Nothing),
-            (true, Here { running: &unknown, ..usual }, OsPhase::Trying, Act::Nothing),
+            (true, usual, OsPhase::Fetching, Action::Fetch),
+            (true, Slots { refusals: &refusal, ..usual }, OsPhase::Refused, Action::Fetch),
+            (false, staged, OsPhase::Staged, Action::Nothing),
+            (true, staged, OsPhase::Booting, Action::Boot),
+            (true, Slots { refusals: &refusal, ..staged }, OsPhase::Refused, Action::Boot),
+            (true, Slots { tried: tried(7, 1), ..staged }, OsPhase::Booting, Action::Boot),
+            (true, Slots { tried: tried(7, 3), ..staged }, OsPhase::FellBack, Action::Nothing),
+            (true, Slots { running: &on_trial, ..usual }, OsPhase::Trying, Action::Nothing),
+            (true, Slots { running: &new, ..usual }, OsPhase::Running, Action::Nothing),
+            (true, Slots { running: &unknown, ..usual }, OsPhase::Trying, Action::Nothing),
             (
                 true,
-                Here { failed: Some("why"), tried: tried(7, 1), ..staged },
+                Slots { failed: Some("why"), tried: tried(7, 1), ..staged },
                 OsPhase::FellBack,
-                Act::Nothing,
+                Action::Nothing,
             ),
             // Under another generation it is tried again…
             (
                 true,
-                Here { failed: Some("why"), tried: tried(6, 1), ..staged },
+                Slots { failed: Some("why"), tried: tried(6, 1), ..staged },
                 OsPhase::Booting,
-                Act::Boot,
+                Action::Boot,
             ),
             // …and one that is gone is fetched again, whatever was tried.
             (
                 true,
-                Here { failed: Some("why"), tried: tried(7, 1), ..usual },
+                Slots { failed: Some("why"), tried: tried(7, 1), ..usual },
                 OsPhase::Fetching,
-                Act::Fetch,
+                Action::Fetch,
             ),
             // So is one that cannot be read.
-            (true, Here { other: Some(&damaged), ..usual }, OsPhase::Fetching, Act::Fetch),
+            (true, Slots { other: Some(&damaged), ..usual }, OsPhase::Fetching, Action::Fetch),
             (
                 true,
-                Here { other: Some(&slot("0.3.0", true)), ..usual },
+                Slots { other: Some(&slot("0.3.0", true)), ..usual },
                 OsPhase::Fetching,
-                Act::Fetch,
+                Action::Fetch,
             ),
         ] {
             let (status, done) = next(Some(&order(boot)), &here);
@@ -158,7 +158,7 @@ mod tests {
             assert_eq!(status.message.is_empty(), phase != OsPhase::FellBack);
         }
         let (status, act) = next(None, &staged);
-        assert_eq!((status.phase, status.generation, act), (OsPhase::Idle, 0, Act::Nothing));
+        assert_eq!((status.phase, status.generation, act), (OsPhase::Idle, 0, Action::Nothing));
         assert_eq!((status.running, status.other), (old, Some(on_trial)));
     }
 }

@@ -16,7 +16,7 @@ use ring::signature::{ED25519, UnparsedPublicKey};
 
 /// What a machine holds against an image.
 #[derive(Clone, Debug)]
-pub(crate) struct Facts {
+pub(crate) struct PreflightInputs {
     /// Its name.
     pub(crate) name: String,
     /// What it runs.
@@ -46,7 +46,11 @@ pub(crate) fn refusal(check: &str, found: impl Into<String>, advice: &str) -> Os
 }
 
 /// Of what is known before anything is fetched. `version`: the one that was asked for, if one was.
-pub(crate) fn of_order(image: &OsImage, version: Option<&str>, machine: &Facts) -> Vec<OsRefusal> {
+pub(crate) fn of_order(
+    image: &OsImage,
+    version: Option<&str>,
+    machine: &PreflightInputs,
+) -> Vec<OsRefusal> {
     let version = version.and_then(|version| version.parse::<OsVersion>().err());
     let version =
         version.map(|error| refusal("version", error.to_string(), "name the image's own version"));
@@ -107,7 +111,7 @@ fn sha256_of(digest: &str) -> Option<[u8; 32]> {
 }
 
 /// An image of the running version needs a build ID of its own, or it could not find its slot after booting.
-fn is_another(image: OsImageId, machine: &Facts) -> Option<OsRefusal> {
+fn is_another(image: OsImageId, machine: &PreflightInputs) -> Option<OsRefusal> {
     let running = machine.running;
     let is_same = image == running || image == OsImageId { build: None, ..running };
     let advice = "use another version, or a build with different contents";
@@ -119,7 +123,7 @@ pub(crate) fn of_image(
     manifest: &Manifest,
     version: Option<&str>,
     bytes: Option<u64>,
-    machine: &Facts,
+    machine: &PreflightInputs,
 ) -> Vec<OsRefusal> {
     let own = manifest.version;
     let version = match version.filter(|version| **version != *own.to_string()) {
@@ -170,7 +174,7 @@ fn drivers(manifest: &Manifest, used: &BTreeMap<String, String>) -> Option<OsRef
 }
 
 /// Whether so many bytes fit, into a slot and into memory.
-pub(crate) fn room(bytes: u64, machine: &Facts) -> Option<OsRefusal> {
+pub(crate) fn room(bytes: u64, machine: &PreflightInputs) -> Option<OsRefusal> {
     let (where_to, free, advice) = match bytes {
         _ if bytes > machine.slot_bytes => {
             ("the boot partition", machine.slot_bytes, "take a smaller image")

@@ -41,9 +41,9 @@ mod tests {
 
     use futures::future::BoxFuture;
     use podium_api::Pipeline;
-    use podium_api::client::{Refusal, Voter};
+    use podium_api::client::{ApiError, LocalClient};
+    use podium_api::host_traits::{SystemClock, SystemIds};
     use podium_api::pipeline::Config;
-    use podium_api::seams::{SystemClock, SystemIds};
     use podium_store::EphemeralStore;
     use podium_types::OsImage;
     use serde_json::Value;
@@ -51,8 +51,8 @@ mod tests {
     use super::*;
 
     /// The way of n1 to the API, on which somebody else is faster once.
-    struct Overtaken {
-        api: Voter,
+    struct RacingClient {
+        api: LocalClient,
         other: Mutex<Option<Value>>,
     }
 
@@ -60,8 +60,8 @@ mod tests {
         ObjectKey::new(resources::MACHINES, "", "n1")
     }
 
-    impl Client for Overtaken {
-        fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, Refusal>> {
+    impl Client for RacingClient {
+        fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, ApiError>> {
             self.api.get(key)
         }
 
@@ -69,11 +69,11 @@ mod tests {
             &'a self,
             account: &'a ObjectKey,
             request: Value,
-        ) -> BoxFuture<'a, Result<Value, Refusal>> {
+        ) -> BoxFuture<'a, Result<Value, ApiError>> {
             self.api.token(account, request)
         }
 
-        fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>> {
+        fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>> {
             let other = self.other.lock().expect("nobody panics").take();
             Box::pin(async move {
                 if let Some(patch) = other {
@@ -92,7 +92,7 @@ mod tests {
             Arc::new(SystemIds),
             Config::default(),
         );
-        let api = Voter::new(pipeline, "n1");
+        let api = LocalClient::new(pipeline, "n1");
         let image = OsImage { digest: "sha256:0.2.0".to_owned(), ..OsImage::default() };
         let order = OsOrder { version: "0.2.0".to_owned(), image, boot: true, generation: 7 };
         let machine = json!({
@@ -101,7 +101,7 @@ mod tests {
         });
         let create = Step::Create { resource: resources::MACHINES, object: machine };
         api.call(create).await.expect("made");
-        let client = Overtaken { api, other: Mutex::new(Some(other)) };
+        let client = RacingClient { api, other: Mutex::new(Some(other)) };
         let told = announce(&client, "n1", &order).await;
         let machine = client.get(&key()).await.expect("read").expect("it is there");
         (told, machine["status"]["os"].clone())

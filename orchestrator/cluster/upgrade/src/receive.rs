@@ -13,8 +13,8 @@ use podium_types::{OsImage, OsRefusal};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::time::timeout;
 
-use super::inspect::{Examined, examine};
-use super::preflight::{self, Facts, refusal};
+use super::inspect::{ImageInfo, examine};
+use super::preflight::{self, PreflightInputs, refusal};
 
 /// A sender that says nothing for so long has gone.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ pub type Body = BoxStream<'static, io::Result<Bytes>>;
 
 /// What is to come.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Expected<'a> {
+pub(crate) struct ExpectedImage<'a> {
     pub(crate) image: &'a OsImage,
     /// The version, if one was asked for.
     pub(crate) version: Option<&'a str>,
@@ -36,45 +36,45 @@ pub(crate) struct Expected<'a> {
 
 /// Why there is no image. The boot partition is as it was.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum NotTaken {
+pub(crate) enum ReceiveError {
     Refused(Vec<OsRefusal>),
     /// It did not come; another try may help.
     Broken(String),
 }
 
-impl From<OsRefusal> for NotTaken {
+impl From<OsRefusal> for ReceiveError {
     fn from(refusal: OsRefusal) -> Self {
         Self::Refused(vec![refusal])
     }
 }
 
-fn broken(error: impl std::fmt::Display) -> NotTaken {
-    NotTaken::Broken(format!("the image did not come: {error}"))
+fn broken(error: impl std::fmt::Display) -> ReceiveError {
+    ReceiveError::Broken(format!("the image did not come: {error}"))
 }
 
 /// Takes an image into a file without a name in `folder`, which is in memory.
 pub(crate) async fn receive(
-    expected: Expected<'_>,
+    expected: ExpectedImage<'_>,
     mut body: Body,
-    machine: &Facts,
+    machine: &PreflightInputs,
     folder: &Path,
-) -> Result<(OsVersion, File), NotTaken> {
+) -> Result<(OsVersion, File), ReceiveError> {
     let mut head = Vec::new();
     while head.len() < HEAD_BYTES
         && let Some(piece) = next(&mut body).await?
     {
         head.extend_from_slice(&piece);
     }
-    let Expected { image, version, bytes } = expected;
+    let ExpectedImage { image, version, bytes } = expected;
     let manifest = Manifest::read(&head).map_err(|error| {
         refusal("image", error.to_string(), "take the file podium-<version>.efi of a release")
     })?;
     let refusals = preflight::of_image(&manifest, version, bytes, machine);
     if !refusals.is_empty() {
-        return Err(NotTaken::Refused(refusals));
+        return Err(ReceiveError::Refused(refusals));
     }
     let file = keep(head, body, machine, folder).await?;
-    let (Examined { digest, damage, .. }, file) = examined(file).await.map_err(broken)?;
+    let (ImageInfo { digest, damage, .. }, file) = examined(file).await.map_err(broken)?;
     if digest != image.digest {
         let found = format!("the image is {digest}, and {} was asked for", image.digest);
         return Err(refusal("digest", found, "get it again, or name its own digest").into());
@@ -86,7 +86,7 @@ pub(crate) async fn receive(
 }
 
 /// The next piece; none at the end.
-async fn next(body: &mut Body) -> Result<Option<Bytes>, NotTaken> {
+async fn next(body: &mut Body) -> Result<Option<Bytes>, ReceiveError> {
     match timeout(PATIENCE, body.next()).await {
         Ok(piece) => piece.transpose().map_err(broken),
         Err(_) => Err(broken(format!("nothing came for {} s", PATIENCE.as_secs()))),
@@ -97,12 +97,12 @@ async fn next(body: &mut Body) -> Result<Option<Bytes>, NotTaken> {
 async fn keep(
     head: Vec<u8>,
     mut body: Body,
-    machine: &Facts,
+    machine: &PreflightInputs,
     folder: &Path,
-) -> Result<File, NotTaken> {
+) -> Result<File, ReceiveError> {
     let no_memory = |error: io::Error| {
         let found = format!("it cannot be kept in memory: {error}");
-        NotTaken::from(refusal("room", found, "let the machine run fewer pods meanwhile"))
+        ReceiveError::from(refusal("room", found, "let the machine run fewer pods meanwhile"))
     };
     let file = without_name(folder).map_err(no_memory)?;
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, tokio::fs::File::from_std(file));
@@ -131,7 +131,7 @@ fn without_name(folder: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-async fn examined(mut file: File) -> io::Result<(Examined, File)> {
+async fn examined(mut file: File) -> io::Result<(ImageInfo, File)> {
     let examined = tokio::task::spawn_blocking(move || {
         file.rewind()?;
         let examined = examine(&file)?;

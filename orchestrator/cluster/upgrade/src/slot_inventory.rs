@@ -7,11 +7,11 @@ use podium_init::protocol::SlotsStatus;
 use podium_init::slots::{Partition, Slot, booted_from};
 use podium_types::OsSlot;
 
-use super::inspect::{Examined, examine};
+use super::inspect::{ImageInfo, examine};
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shelf {
+pub struct SlotInventory {
     /// What runs.
     pub running: OsSlot,
     /// Why that is nothing to fall back to, if it is not.
@@ -29,14 +29,18 @@ pub struct Shelf {
 }
 
 /// What the files are that have been read: of their versions and lengths. Who writes one forgets what was there before.
-pub(crate) type Known = BTreeMap<(OsImageId, u32), Examined>;
+pub(crate) type DigestCache = BTreeMap<(OsImageId, u32), ImageInfo>;
 
 /// Looks at the slots. Blocks while it reads what is not known.
-pub(crate) fn look(status: &SlotsStatus, running: OsImageId, known: &mut Known) -> Shelf {
+pub(crate) fn look(
+    status: &SlotsStatus,
+    running: OsImageId,
+    known: &mut DigestCache,
+) -> SlotInventory {
     let version = running.version.to_string();
     let unfit = Some(format!("{version} is not in a slot"));
     let running_slot = OsSlot { version, blessed: status.blessed, ..OsSlot::default() };
-    let mut shelf = Shelf { running: running_slot, unfit, ..Shelf::default() };
+    let mut shelf = SlotInventory { running: running_slot, unfit, ..SlotInventory::default() };
     let Some(path) = &status.partition else { return shelf };
     let partition = match Partition::open(path) {
         Ok(partition) => partition,
@@ -48,7 +52,7 @@ pub(crate) fn look(status: &SlotsStatus, running: OsImageId, known: &mut Known) 
     shelf.free_bytes = partition.free_bytes();
     let running = booted_from(partition.slots(), running).unwrap_or(running);
     for slot in partition.slots() {
-        let Examined { digest, damage, store_level } =
+        let ImageInfo { digest, damage, store_level } =
             known.entry((slot.image, slot.bytes)).or_insert_with(|| read(&partition, slot)).clone();
         shelf.store_level = shelf.store_level.into_iter().chain([store_level]).min();
         shelf.images.insert(digest.clone(), slot.image);
@@ -67,10 +71,10 @@ pub(crate) fn look(status: &SlotsStatus, running: OsImageId, known: &mut Known) 
     shelf
 }
 
-fn read(partition: &Partition, slot: &Slot) -> Examined {
+fn read(partition: &Partition, slot: &Slot) -> ImageInfo {
     let examined = partition.read(slot.image).map_err(anyhow::Error::from);
     let examined = examined.and_then(|file| Ok(examine(file)?));
-    examined.unwrap_or_else(|error| Examined {
+    examined.unwrap_or_else(|error| ImageInfo {
         digest: String::new(),
         store_level: 0,
         damage: Some(format!("it cannot be read: {error:#}")),

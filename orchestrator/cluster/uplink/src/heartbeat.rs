@@ -7,9 +7,9 @@
 //!                                                                 while it leads: lead ◄┘
 //! ```
 //!
-//! The same sessions carry how far nodes' service tables are, both ways: see [`crate::withdrawal`].
+//! The same sessions carry how far nodes' service tables are, both ways: see [`crate::endpoint_draining`].
 //!
-//! Beats enter no log and no disk. What they mean is decided in [`podium_controllers::health`], by the leader only. A session on
+//! Beats enter no log and no disk. What they mean is decided in [`podium_controllers::node_health`], by the leader only. A session on
 //! which nothing came back for a whole silence is given up: behind a partition TCP would wait ever longer before it tried
 //! again, and the node would be missed long after the partition is over.
 //!
@@ -25,8 +25,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use jiff::{SignedDuration, Timestamp};
-use podium_api::seams::{Beats, Clock};
-use podium_controllers::health::{Beat, Hearing, Timings};
+use podium_api::host_traits::{Clock, HeartbeatSource};
+use podium_controllers::node_health::{Heartbeat, PeerTracker, Timings};
 use podium_peer::frame::{self, FrameError};
 use serde::{Deserialize, Serialize};
 use tokio::io::split;
@@ -34,10 +34,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::directory::Directory;
-use crate::trunk::Purpose;
-use crate::way::{Session, Way};
-use crate::withdrawal::{Progress, Standing};
+use crate::endpoint_draining::{DrainProgress, DrainStatus};
+use crate::machine_directory::MachineDirectory;
+use crate::mux::SessionKind;
+use crate::transport::{Session, VoterTransport};
 use inbox::Inbox;
 
 /// A worker's beat names the voters that it hears; one that has been a voter's may name more for a while.
@@ -58,7 +58,7 @@ pub fn beats_apart(machines: usize) -> u32 {
 
 /// A beat on its way; who it is from, the session says. The order of variants and fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Said {
+pub enum HeartbeatMessage {
     /// That the node lives.
     V1 {
         /// Whether it can run pods.
@@ -67,12 +67,12 @@ pub enum Said {
         hears: Vec<(String, u64)>,
     },
     /// How far the node's service table is. Not answered.
-    Services(Standing),
+    Services(DrainStatus),
 }
 
 /// From a voter. The order of variants is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Noted {
+pub enum HeartbeatAck {
     /// The answer to a beat: it was heard.
     V1,
     /// Told to a node whose pods wait for it.
@@ -83,7 +83,7 @@ pub enum Noted {
 }
 
 /// Opens a session for beats with the voter of this name; the error says why there is none.
-pub trait Reach: Send + Sync + 'static {
+pub trait HeartbeatDialer: Send + Sync + 'static {
     /// See the trait.
     fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>>;
 }
@@ -91,41 +91,41 @@ pub trait Reach: Send + Sync + 'static {
 /// Voters, by the keys of their Machine objects.
 pub struct KnownVoters {
     /// To each of them.
-    pub way: Arc<dyn Way>,
+    pub way: Arc<dyn VoterTransport>,
     /// Their keys.
-    pub directory: watch::Receiver<Directory>,
+    pub directory: watch::Receiver<MachineDirectory>,
 }
 
-impl Reach for KnownVoters {
+impl HeartbeatDialer for KnownVoters {
     fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
         Box::pin(async move {
             let key = self.directory.borrow().get(&voter).map(|entry| entry.key.clone());
             let key = key.ok_or("it is no machine of this cluster")?;
-            self.way.open(&key, Purpose::Beats).await
+            self.way.open(&key, SessionKind::Beats).await
         })
     }
 }
 
 /// What this node has heard of others.
-pub struct Board {
+pub struct HeartbeatTable {
     name: String,
     timings: Timings,
     clock: Arc<dyn Clock>,
-    hearing: Mutex<Hearing>,
+    hearing: Mutex<PeerTracker>,
     /// There is none while this member does not lead.
     inbox: Mutex<Weak<Inbox>>,
-    progress: Arc<Progress>,
+    progress: Arc<DrainProgress>,
 }
 
-impl Board {
+impl HeartbeatTable {
     /// Of the node of this name.
     pub fn new(
         name: &str,
         timings: Timings,
         clock: Arc<dyn Clock>,
-        progress: Arc<Progress>,
+        progress: Arc<DrainProgress>,
     ) -> Arc<Self> {
-        let hearing = Mutex::new(Hearing::new(timings));
+        let hearing = Mutex::new(PeerTracker::new(timings));
         let inbox = Mutex::default();
         Arc::new(Self { name: name.to_owned(), timings, clock, hearing, inbox, progress })
     }
@@ -141,7 +141,7 @@ impl Board {
     }
 
     /// The beats that come from now on, for the leader: of a node's that it is too slow for, the last. Who has asked before gets no more.
-    pub fn told(&self) -> BoxStream<'static, Beat> {
+    pub fn told(&self) -> BoxStream<'static, Heartbeat> {
         let inbox = Arc::new(Inbox::default());
         *self.inbox() = Arc::downgrade(&inbox);
         inbox.empty(Arc::clone(&self.progress))
@@ -156,7 +156,7 @@ impl Board {
         self.hearing().last(node).map_or(Duration::MAX, |last| now.saturating_sub(last))
     }
 
-    fn hearing(&self) -> MutexGuard<'_, Hearing> {
+    fn hearing(&self) -> MutexGuard<'_, PeerTracker> {
         self.hearing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -173,14 +173,14 @@ impl Board {
         self.hearing().hear(from, now);
     }
 
-    fn heard(&self, beat: Beat) {
+    fn heard(&self, beat: Heartbeat) {
         self.hear(&beat.from);
         if let Some(inbox) = self.inbox().upgrade() {
             inbox.put(beat);
         }
     }
 
-    fn beat(&self, ready: bool) -> Beat {
+    fn beat(&self, ready: bool) -> Heartbeat {
         let now = self.now();
         self.hearing().beat(&self.name, ready, now)
     }
@@ -191,7 +191,7 @@ impl Board {
     }
 }
 
-impl Beats for Board {
+impl HeartbeatSource for HeartbeatTable {
     fn last(&self, node: &str) -> Option<Timestamp> {
         let now = self.clock.now();
         let age = if node == self.name {
@@ -209,7 +209,7 @@ pub async fn serve<S: Session>(
     session: S,
     node: &str,
     votes: bool,
-    board: &Board,
+    board: &HeartbeatTable,
 ) -> Result<(), FrameError> {
     let patience = board.timings.alone;
     let limit = if votes { VOTER_FRAME_BYTES } else { FRAME_BYTES };
@@ -219,20 +219,20 @@ pub async fn serve<S: Session>(
     let (waits, mut waiting) = watch::channel(false);
     let hear = async {
         loop {
-            let said: Said = match frame::hear(&mut incoming, limit, patience).await {
+            let said: HeartbeatMessage = match frame::hear(&mut incoming, limit, patience).await {
                 Err(FrameError::Closed) => return Ok(()),
                 heard => heard?,
             };
             match said {
-                Said::V1 { ready, hears } => {
+                HeartbeatMessage::V1 { ready, hears } => {
                     let hears = hears.into_iter().filter(|_| votes);
                     let hears = hears.map(|(name, age)| (name, Duration::from_millis(age)));
-                    board.heard(Beat { from: node.to_owned(), ready, hears: hears.collect() });
+                    board.heard(Heartbeat { from: node.to_owned(), ready, hears: hears.collect() });
                     if heard.send(()).await.is_err() {
                         return Ok(());
                     }
                 }
-                Said::Services(standing) => {
+                HeartbeatMessage::Services(standing) => {
                     board.progress.told(node, standing.programmed);
                     waits.send_replace(standing.waiting > 0);
                 }
@@ -244,8 +244,8 @@ pub async fn serve<S: Session>(
         everywhere.mark_changed();
         loop {
             let noted = tokio::select! {
-                Some(()) = unanswered.recv() => Noted::V1,
-                everywhere = news(&mut waiting, &mut everywhere) => Noted::Services { everywhere },
+                Some(()) = unanswered.recv() => HeartbeatAck::V1,
+                everywhere = news(&mut waiting, &mut everywhere) => HeartbeatAck::Services { everywhere },
             };
             frame::say(&mut outgoing, &noted, patience).await?;
         }
@@ -264,24 +264,24 @@ async fn news(waiting: &mut watch::Receiver<bool>, everywhere: &mut watch::Recei
 }
 
 /// What beating needs.
-pub struct Heart {
+pub struct HeartbeatSender {
     /// What is heard.
-    pub board: Arc<Board>,
+    pub board: Arc<HeartbeatTable>,
     /// The names of the voters, this node's too if it is one.
     pub voters: watch::Receiver<BTreeSet<String>>,
     /// The way to them.
-    pub reach: Arc<dyn Reach>,
+    pub reach: Arc<dyn HeartbeatDialer>,
     /// Whether the node can run pods.
     pub ready: watch::Receiver<bool>,
     /// Told a line when no voter hears this node, and nothing when one does.
     pub cut_off: watch::Sender<Option<String>>,
 }
 
-impl Heart {
+impl HeartbeatSender {
     /// Beats; never returns.
     pub async fn run(mut self) -> ! {
         let timings = self.board.timings();
-        let (say, _) = watch::channel(None::<Beat>);
+        let (say, _) = watch::channel(None::<Heartbeat>);
         let mut sessions: BTreeMap<String, tokio::task::AbortHandle> = BTreeMap::new();
         let mut tasks = JoinSet::new();
         let mut ticks = interval(timings.beat);
@@ -336,10 +336,10 @@ impl Heart {
 
 /// Tells one voter, over one session after the other.
 async fn tell(
-    board: Arc<Board>,
-    reach: Arc<dyn Reach>,
+    board: Arc<HeartbeatTable>,
+    reach: Arc<dyn HeartbeatDialer>,
     voter: String,
-    mut says: watch::Receiver<Option<Beat>>,
+    mut says: watch::Receiver<Option<Heartbeat>>,
 ) {
     loop {
         let ended = match reach.reach(voter.clone()).await {
@@ -355,9 +355,9 @@ async fn tell(
 /// comes back any more.
 async fn beat_on(
     session: Box<dyn Session>,
-    board: &Board,
+    board: &HeartbeatTable,
     voter: &str,
-    says: &mut watch::Receiver<Option<Beat>>,
+    says: &mut watch::Receiver<Option<Heartbeat>>,
 ) -> FrameError {
     let patience = board.timings.silence;
     let (mut incoming, mut outgoing) = split(session);
@@ -373,7 +373,9 @@ async fn beat_on(
                 },
                 standing = progress.next(), if is_prompt => (None, Some(standing)),
             };
-            for said in [standing.map(Said::Services), beat.map(said)].into_iter().flatten() {
+            for said in
+                [standing.map(HeartbeatMessage::Services), beat.map(said)].into_iter().flatten()
+            {
                 if let Err(error) = frame::say(&mut outgoing, &said, patience).await {
                     return error;
                 }
@@ -382,9 +384,9 @@ async fn beat_on(
     };
     let hear = async {
         loop {
-            match frame::hear::<Noted>(&mut incoming, FRAME_BYTES, patience).await {
-                Ok(Noted::V1) => board.hear(voter),
-                Ok(Noted::Services { everywhere }) => board.progress.heard(everywhere),
+            match frame::hear::<HeartbeatAck>(&mut incoming, FRAME_BYTES, patience).await {
+                Ok(HeartbeatAck::V1) => board.hear(voter),
+                Ok(HeartbeatAck::Services { everywhere }) => board.progress.heard(everywhere),
                 Err(error) => return error,
             }
         }
@@ -395,10 +397,10 @@ async fn beat_on(
     }
 }
 
-fn said(beat: Beat) -> Said {
+fn said(beat: Heartbeat) -> HeartbeatMessage {
     let millis = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
     let hears = beat.hears.into_iter().map(|(name, age)| (name, millis(age))).collect();
-    Said::V1 { ready: beat.ready, hears }
+    HeartbeatMessage::V1 { ready: beat.ready, hears }
 }
 
 #[cfg(test)]

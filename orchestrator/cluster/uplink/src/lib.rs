@@ -13,20 +13,20 @@
 //!
 //! Invariant: on a voter nothing that one node says or is told takes a step for each of the others.
 //!
-//! Deliberately elsewhere: keys and TLS (`podium_peer`), what a worker is told (`podium_api::share`), what beats mean
-//! (`podium_controllers::health`).
+//! Deliberately elsewhere: keys and TLS (`podium_peer`), what a worker is told (`podium_api::node_watch`), what beats mean
+//! (`podium_controllers::node_health`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-pub mod crowd;
-pub mod directory;
-pub mod follow;
+pub mod endpoint_draining;
 #[doc(hidden)]
 pub mod golden;
 pub mod heartbeat;
-pub mod names;
-pub mod trunk;
+pub mod informer;
+pub mod key_index;
+pub mod large_cluster;
+pub mod machine_directory;
+pub mod mux;
+pub mod transport;
 pub mod voters;
-pub mod way;
-pub mod withdrawal;
 pub mod worker;

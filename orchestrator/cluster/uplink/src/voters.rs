@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::executor::block_on;
-use podium_bootstrap::Joined;
-use podium_bootstrap::StandingFiles;
+use podium_bootstrap::JoinResponse;
+use podium_bootstrap::StateFiles;
 use podium_store::Membership;
 use tokio::sync::watch;
 
@@ -67,13 +67,13 @@ pub fn pinned(membership: &Membership) -> impl Iterator<Item = Vec<u8>> {
 /// What a machine without a replica is told of them, kept on its disk.
 pub struct VoterKeyCache {
     voters: Voters,
-    joined: Joined,
-    files: StandingFiles,
+    joined: JoinResponse,
+    files: StateFiles,
 }
 
 impl VoterKeyCache {
     /// Begins with what is on the disk.
-    pub fn new(voters: Voters, joined: Joined, files: StandingFiles) -> Self {
+    pub fn new(voters: Voters, joined: JoinResponse, files: StateFiles) -> Self {
         Self { voters, joined, files }
     }
 
@@ -123,8 +123,8 @@ mod tests {
 
     #[test]
     fn what_was_told_outlives_a_start() {
-        let files = StandingFiles::new(Arc::new(MemoryDisk::new()));
-        let joined = Joined {
+        let files = StateFiles::new(Arc::new(MemoryDisk::new()));
+        let joined = JoinResponse {
             cluster: ClusterId(1),
             authority_pem: "pem".to_owned(),
             pods: "10.244.3.0/24".to_owned(),
@@ -138,6 +138,6 @@ mod tests {
         hearsay.told(vec![vec![3], vec![2]]);
         assert!(!voters.has(&[1]) && voters.has(&[2]) && voters.has(&[3]));
         let kept = block_on(files.read_joined()).expect("read").expect("joined");
-        assert_eq!(kept, Joined { voters: vec![vec![2], vec![3]], ..joined });
+        assert_eq!(kept, JoinResponse { voters: vec![vec![2], vec![3]], ..joined });
     }
 }

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use podium_api::authentication::client_certificate::AdminKey;
+use podium_api::host_traits::{Clock, SystemIds};
 use podium_api::http::{Server, serve};
-use podium_api::seams::{Clock, SystemIds};
 use podium_api::{Pipeline, pipeline};
-use podium_leader::{Leading, Surroundings};
+use podium_leader::{ControllerManager, LeaderEnv};
 use podium_store::disk::os::OsDisk;
 use podium_store::{
     Config, Encryption, MemberId, Message, Store, StoreError, TokioRuntime, Transport,
@@ -90,8 +90,8 @@ pub fn serve_api(
 
 /// Runs the controllers whenever this member is the leader. Never completes.
 pub fn run_controllers(
-    leading: Leading,
-    surroundings: Arc<dyn Surroundings>,
+    leading: ControllerManager,
+    surroundings: Arc<dyn LeaderEnv>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move { podium_leader::run(leading, surroundings).await })
 }

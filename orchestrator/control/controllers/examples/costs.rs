@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use podium_controllers::driver::{Action, Call, CallResult, Driver, Input, RunId};
-use podium_controllers::health::{Beat, Health, Timings};
-use podium_controllers::{ObjectEvent, Settings, World, controllers};
+use podium_controllers::node_health::{Heartbeat, NodeHealth, Timings};
+use podium_controllers::{Cache, ObjectEvent, Settings, controllers};
 use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey, Step, object};
 use serde_json::{Value, json};
 
 /// Everything that is no decision.
-struct Rig {
+struct Harness {
     driver: Driver,
     now: Now,
     objects: BTreeMap<ObjectKey, Value>,
@@ -27,12 +27,12 @@ struct Rig {
     longest: Duration,
 }
 
-impl Rig {
+impl Harness {
     fn new(nodes: usize) -> Self {
         let wall = "2026-11-21T10:34:26Z".parse().expect("a time");
         let now = Now { monotonic: Duration::from_secs(1000), wall };
         let mut rig = Self {
-            driver: Driver::new(controllers(&Settings::default()), World::new()),
+            driver: Driver::new(controllers(&Settings::default()), Cache::new()),
             now,
             objects: BTreeMap::new(),
             events: Vec::new(),
@@ -246,7 +246,7 @@ fn main() {
     look();
     for nodes in if asked.is_empty() { vec![1_000, 5_000, 10_000] } else { asked } {
         println!("{nodes} nodes");
-        let mut rig = Rig::new(nodes);
+        let mut rig = Harness::new(nodes);
         rig.tell("(nodes come, each)", nodes);
         rig.deploy("web", 10_000, &json!({}));
         rig.tell("a Deployment of 10,000", 10_000);
@@ -283,7 +283,7 @@ fn main() {
 
 /// A world of 10,000 running pods, with their events.
 fn memory() {
-    let mut rig = Rig::new(100);
+    let mut rig = Harness::new(100);
     rig.deploy("web", 10_000, &json!({}));
     rig.settle();
     let mut stored: Vec<ObjectEvent> = Vec::new();
@@ -291,7 +291,7 @@ fn memory() {
         stored.push(ObjectEvent::put(key.clone(), rig.revision, object.to_string().as_bytes()));
     }
     let (before, begun) = (resident_kib(), Instant::now());
-    let mut world = World::new();
+    let mut world = Cache::new();
     stored.iter().for_each(|event| drop(world.apply(event)));
     let each =
         begun.elapsed().as_secs_f64() * 1e6 / f64::from(u32::try_from(stored.len()).expect("few"));
@@ -303,7 +303,7 @@ fn memory() {
 
 fn look() {
     let begin = Duration::from_secs(1000);
-    let mut health = Health::new(Timings::default(), "node-00000", begin);
+    let mut health = NodeHealth::new(Timings::default(), "node-00000", begin);
     let node = podium_types::k8s::api::core::v1::Node::default();
     let names: Vec<String> = (0..10_000).map(|index| format!("node-{index:05}")).collect();
     for name in &names {
@@ -314,7 +314,7 @@ fn look() {
     let now = begin + Duration::from_millis(250);
     for (index, from) in names.iter().cloned().enumerate() {
         let hears = if index < 5 { all.clone() } else { BTreeMap::new() };
-        health.hear(Beat { from, ready: true, hears }, now);
+        health.hear(Heartbeat { from, ready: true, hears }, now);
     }
     let begun = Instant::now();
     health.look(now);

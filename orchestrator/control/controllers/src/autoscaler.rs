@@ -9,26 +9,26 @@
 //! alone. A new leader takes the replicas that there are for just wanted, so a change of leader never hurries anything.
 
 use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
-use podium_types::kinds::autoscaling::inquiry::Scale;
+use podium_types::kinds::autoscaling::metric_query::Scale;
 use podium_types::object::list_at;
 use podium_types::{Now, ObjectKey, Severity};
 use serde_json::{Value, json};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::plan::Plan;
 use crate::workload::status;
-use crate::world::{Change, World};
 
-mod custom;
-mod demand;
-mod meter;
-mod pace;
+mod behavior;
+mod custom_metrics;
+mod metrics_poller;
+mod replica_calculator;
 mod target;
 
 use target::Workload;
 
-pub(crate) use meter::Meter;
-pub use meter::Summaries;
+pub(crate) use metrics_poller::MetricsPoller;
+pub use metrics_poller::Summaries;
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
@@ -38,7 +38,7 @@ pub struct Autoscaler;
 
 /// What one measurement says to one autoscaler.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Advice {
+pub(crate) struct Recommendation {
     /// Of the autoscaler. To one that was changed since, it says nothing.
     generation: Option<i64>,
     /// The replicas that there were. Once there are others, it has been followed or is out of date.
@@ -49,20 +49,20 @@ pub(crate) struct Advice {
     /// `status.currentMetrics`.
     metrics: Vec<Value>,
     /// Why some of them, or all, are not known.
-    hindrance: Option<Why>,
+    hindrance: Option<ConditionReason>,
     /// Why there shall not be as many as they ask for.
-    limit: Option<Why>,
+    limit: Option<ConditionReason>,
 }
 
 /// Reason and message of a condition.
-type Why = (&'static str, String);
+type ConditionReason = (&'static str, String);
 
 impl Controller for Autoscaler {
     fn name(&self) -> &'static str {
         COMPONENT
     }
 
-    fn keys_for(&self, _: &World, _: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, _: &Change) -> Vec<ObjectKey> {
         Vec::new()
     }
 
@@ -70,12 +70,12 @@ impl Controller for Autoscaler {
         vec![autoscaler.clone()]
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         plan(world, key, now).unwrap_or_default()
     }
 }
 
-fn plan(world: &World, key: &ObjectKey, now: Now) -> Option<Plan> {
+fn plan(world: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
     let (object, autoscaler) = world.whole::<HorizontalPodAutoscaler>(key)?;
     let advice = world.advice.get(object.uid())?;
     if advice.generation != object.metadata.generation || object.terminating() {
@@ -96,7 +96,7 @@ fn plan(world: &World, key: &ObjectKey, now: Now) -> Option<Plan> {
     Some(plan)
 }
 
-impl Advice {
+impl Recommendation {
     fn status(&self, before: &Value, has_workload: bool, now: Now) -> Value {
         let missing = self.hindrance.as_ref().filter(|_| !has_workload);
         let conditions = [

@@ -7,11 +7,11 @@ use podium_types::k8s::api::certificates::v1::CertificateSigningRequest;
 use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey, Propagation, Step};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::elapsed;
-use crate::world::{Change, World};
 
 /// How long a request waits for somebody to decide on it. These are Kubernetes' figures.
 const UNDECIDED: Duration = Duration::from_secs(24 * 3600);
@@ -29,13 +29,13 @@ impl Controller for CertificateCollector {
         "certificate-collector"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         let requests = [CertificateSigningRequest::RESOURCE, resources::POD_CERTIFICATE_REQUESTS];
         let concerns = requests.contains(&change.key.resource);
         if concerns { vec![(*change.key).clone()] } else { Vec::new() }
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
         let Some(object) = world.object(key).filter(|it| !it.terminating()) else { return plan };
         let created = object.metadata.created;
@@ -80,7 +80,7 @@ mod tests {
             "metadata": {"name": "jane", "uid": "u", "creationTimestamp": "2026-11-21T00:00:00Z"},
             "spec": {"request": "", "signerName": "a.b/c", "usages": []}, "status": {"conditions": conditions},
         });
-        let mut world = World::new();
+        let mut world = Cache::new();
         world.apply(&ObjectEvent::put(key.clone(), 1, request.to_string().as_bytes()));
         let wall = "2026-11-21T10:00:00Z".parse().expect("a time");
         CertificateCollector.plan(&world, &key, Now { monotonic: Duration::ZERO, wall })
@@ -91,7 +91,7 @@ mod tests {
         let key = ObjectKey::new(resources::POD_CERTIFICATE_REQUESTS, "default", "r");
         let request =
             json!({"metadata": {"uid": "u", "creationTimestamp": "2026-11-21T10:00:00Z"}});
-        let mut world = World::new();
+        let mut world = Cache::new();
         world.apply(&ObjectEvent::put(key.clone(), 1, request.to_string().as_bytes()));
         let at = |time: &str| {
             let now = Now { monotonic: Duration::ZERO, wall: time.parse().expect("a time") };

@@ -10,36 +10,36 @@
 //! A machine carries its order out by itself, and says in its Machine how far it is. Deliberately elsewhere: the checks of an image, its
 //! way to a slot, and whether it serves once it runs (`podium-node`, `podium-init`).
 //!
-//! The rules are in [`next`].
+//! The rules are in [`planner`].
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::kinds::podium::cluster_upgrade::{CLUSTER, ClusterUpgradeStatus};
 use podium_types::{
-    ClusterUpgrade, GroupResource, Machine, Notice, Now, ObjectKey, OsOrder, Severity, Step,
+    ClusterUpgrade, EventRecord, GroupResource, Machine, Now, ObjectKey, OsOrder, Severity, Step,
 };
 use serde_json::{Value, json};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::pod::Pod;
 use crate::workload::status;
-use crate::world::{Change, World};
 
+mod drain;
 mod fleet;
-mod leaving;
-mod next;
+mod maintenance_window;
+mod planner;
+mod progress;
 mod quorum;
-mod report;
 #[cfg(test)]
 mod tests;
-mod window;
 
 pub use quorum::can_spare;
 
 use fleet::{CORDONED_BY, Cordon, cordon, observe, serves};
-use next::Decision;
+use planner::Decision;
 
 /// Whether a node is cordoned for its upgrade: it goes down in a moment, or is about to be back.
 #[must_use]
@@ -61,7 +61,7 @@ impl Controller for UpgradeController {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let is_ours = |node: &str| world.node(node).is_some_and(|it| cordon(it) == Cordon::Ours);
         // Without an upgrade there is only what an earlier one has left.
         let counts = |name: &str| world.object(&key()).is_some() || is_ours(name);
@@ -87,16 +87,16 @@ impl Controller for UpgradeController {
         vec![key()]
     }
 
-    fn breadth(&self, world: &World, _: &ObjectKey) -> usize {
+    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().count()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let members = observe(world, &self.leader);
         let (Some(object), Some(upgrade)) = (world.object(key), world.get::<ClusterUpgrade>(key))
         else {
             // Whoever takes the object away wants no more of it, and no machine left without pods.
-            let uncordon = next::left_behind(&members);
+            let uncordon = planner::left_behind(&members);
             return Plan::of(
                 uncordon.iter().filter_map(|it| set_cordon(world, it, false)).collect(),
             );
@@ -104,8 +104,8 @@ impl Controller for UpgradeController {
         if object.terminating() {
             return Plan::nothing();
         }
-        let leaving = |node: &str| leaving::leaving(world, node);
-        let decision = next::next(&members, upgrade, now, &leaving);
+        let leaving = |node: &str| drain::leaving(world, node);
+        let decision = planner::next(&members, upgrade, now, &leaving);
         apply(world, object, upgrade, decision)
     }
 }
@@ -115,12 +115,12 @@ fn key() -> ObjectKey {
 }
 
 /// Whether machines are told something, or are to be.
-fn is_under_way(world: &World) -> bool {
+fn is_under_way(world: &Cache) -> bool {
     let upgrade = world.get::<ClusterUpgrade>(&key());
     upgrade.is_some_and(|upgrade| {
         let status = upgrade.status.as_ref();
         let is_known = status.map(|it| it.observed_generation) == upgrade.metadata.generation;
-        !is_known || status.is_some_and(|it| report::says(it, report::PROGRESSING))
+        !is_known || status.is_some_and(|it| progress::says(it, progress::PROGRESSING))
     })
 }
 
@@ -143,7 +143,7 @@ fn is_same_node(before: &Node, after: &Node) -> bool {
     serves(before) == serves(after) && cordon(before) == cordon(after)
 }
 
-fn apply(world: &World, object: &Object, upgrade: &ClusterUpgrade, decision: Decision) -> Plan {
+fn apply(world: &Cache, object: &Object, upgrade: &ClusterUpgrade, decision: Decision) -> Plan {
     let Decision { orders, cordon, uncordon, evict, status: after, wake } = decision;
     let orders = orders.iter().filter_map(|(machine, order)| set_order(world, machine, order));
     let cordon = cordon.iter().filter_map(|node| set_cordon(world, node, true));
@@ -168,27 +168,27 @@ fn news(
     object: &Object,
     before: &ClusterUpgradeStatus,
     after: &ClusterUpgradeStatus,
-) -> Option<Notice> {
+) -> Option<EventRecord> {
     if let Some(failed) = after.failed.as_ref().filter(|_| before.failed.is_none()) {
         let message = format!("it did not work on {}: {}", failed.machine, failed.reason);
         return Some(object.notice(COMPONENT, Severity::Warning, "FellBack", message));
     }
-    let is_new = |kind| report::says(after, kind) && !report::says(before, kind);
-    is_new(report::DONE).then(|| {
+    let is_new = |kind| progress::says(after, kind) && !progress::says(before, kind);
+    is_new(progress::DONE).then(|| {
         let message = "all machines that serve have the version".to_owned();
         object.notice(COMPONENT, Severity::Normal, "Upgraded", message)
     })
 }
 
 /// Tells a machine what to have, if nobody has changed it since.
-fn set_order(world: &World, name: &str, order: &OsOrder) -> Option<Step> {
+fn set_order(world: &Cache, name: &str, order: &OsOrder) -> Option<Step> {
     let machine = world.named::<Machine>("", name)?;
     let of = (&machine.metadata.uid, &machine.metadata.resource_version);
     Some(patch(Machine::RESOURCE, name, of, json!({"spec": {"os": order}})))
 }
 
 /// Keeps new pods from a node for its upgrade, or lets them come again.
-fn set_cordon(world: &World, name: &str, on: bool) -> Option<Step> {
+fn set_cordon(world: &Cache, name: &str, on: bool) -> Option<Step> {
     let node = world.node(name)?;
     let (annotation, ours) = CORDONED_BY;
     let of = (&node.metadata.uid, &node.metadata.resource_version);

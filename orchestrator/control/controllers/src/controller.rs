@@ -4,30 +4,30 @@
 //! it is, never from the event. It holds no state of its own, so one that starts anew on another node goes on where the
 //! last one stopped.
 
-use podium_types::{Notice, Now, ObjectKey, Step};
+use podium_types::{EventRecord, Now, ObjectKey, Step};
 
 use crate::autoscaler::Autoscaler;
-use crate::balancer::{Announcers, Giver, Tallies};
+use crate::cache::{Cache, Change};
 use crate::certificate_collector::CertificateCollector;
 use crate::cluster_upgrade::UpgradeController;
-use crate::collector::Collector;
+use crate::crd::CrdController;
 use crate::cron_job::CronJobController;
-use crate::custom_kinds::CustomKinds;
 use crate::daemon_set::{DaemonSetController, NodeStartup};
-use crate::deployment::{DeploymentController, Fallback};
-use crate::disks;
+use crate::deployment::{DeploymentController, RollbackController};
 use crate::disruption::DisruptionController;
 use crate::endpoint_slice::EndpointSliceController;
 use crate::endpoints::{EndpointsController, MirrorController};
 use crate::event_collector::EventCollector;
 use crate::flow_schema::FlowController;
+use crate::garbage_collector::GarbageCollector;
 use crate::ip_address::AddressController;
 use crate::job::{JobController, JobPodRelease};
 use crate::leader_lease::LeaderLease;
+use crate::load_balancer::{AddressAllocator, Announcers, PoolStatusController};
 use crate::namespace::NamespaceController;
+use crate::node_ipam::NodeIpam;
 use crate::node_lease::NodeLease;
 use crate::node_lifecycle::NodeLifecycle;
-use crate::node_ranges::NodeRanges;
 use crate::plan::{Plan, Verb};
 use crate::pod_collector::PodCollector;
 use crate::pod_roster::RosterController;
@@ -36,12 +36,12 @@ use crate::reloader::Reloader;
 use crate::replica_set::ReplicaSetController;
 use crate::role_aggregation::RoleAggregation;
 use crate::scheduler::Scheduler;
-use crate::service_cidr::RangeController;
-use crate::snapshot::{SnapshotController, SnapshotProtection};
+use crate::service_cidr::ServiceCidrController;
 use crate::stateful_set::StatefulSetController;
-use crate::storage::{Attacher, Binder, EphemeralClaims, Protection, Reclaimer};
+use crate::storage::{AttachDetachController, Binder, EphemeralClaims, Protection, Reclaimer};
 use crate::taint_eviction::TaintEviction;
-use crate::world::{Change, World};
+use crate::volume_drivers;
+use crate::volume_snapshot::{SnapshotController, SnapshotProtection};
 
 /// A pure function from a part of the world to a plan.
 pub trait Controller: Send + Sync {
@@ -49,7 +49,7 @@ pub trait Controller: Send + Sync {
     fn name(&self) -> &'static str;
 
     /// The keys whose plan may differ because of a change that `world` already includes. Too many is slow, too few is a bug.
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey>;
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey>;
 
     /// The keys whose plan may differ because the leader judges a node anew.
     fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
@@ -69,11 +69,11 @@ pub trait Controller: Send + Sync {
     }
 
     /// What to do about a key. Total: a key that does not exist any more gives [`Plan::nothing`].
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan;
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan;
 
     /// The family of a key. Plans of one family, across controllers, are made one at a time, and each one sees all writes of
     /// those before it. Keys that bound a shared number (a Deployment and its ReplicaSets share the surge) are one family.
-    fn family(&self, world: &World, key: &ObjectKey) -> ObjectKey {
+    fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
         let _ = world;
         key.clone()
     }
@@ -84,19 +84,25 @@ pub trait Controller: Send + Sync {
     }
 
     /// How many things a plan of this key goes through, however little has changed. A key of thousands rests between two plans.
-    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
         let _ = (world, key);
         0
     }
 
     /// What to tell the user when the API refused a step with this message, if anything.
-    fn refused(&self, world: &World, key: &ObjectKey, verb: Verb, message: &str) -> Option<Notice> {
+    fn refused(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        verb: Verb,
+        message: &str,
+    ) -> Option<EventRecord> {
         let _ = (world, key, verb, message);
         None
     }
 
     /// The step that notes such a refusal in the object itself, if it has a place for that. Nobody waits for it.
-    fn hindered(&self, world: &World, refusal: &Notice, now: Now) -> Option<Step> {
+    fn hindered(&self, world: &Cache, refusal: &EventRecord, now: Now) -> Option<Step> {
         let _ = (world, refusal, now);
         None
     }
@@ -149,37 +155,37 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(MirrorController),
         Box::new(RosterController),
         Box::new(AddressController),
-        Box::new(RangeController),
-        Box::new(Giver),
+        Box::new(ServiceCidrController),
+        Box::new(AddressAllocator),
         Box::new(Announcers { leader: settings.leader.clone() }),
-        Box::new(Tallies),
-        Box::new(NodeRanges),
+        Box::new(PoolStatusController),
+        Box::new(NodeIpam),
         Box::new(DisruptionController),
         Box::new(UpgradeController { leader: settings.leader.clone() }),
         Box::new(RoleAggregation),
         Box::new(FlowController),
         Box::new(NamespaceController { root_ca_pem: settings.root_ca_pem.clone() }),
-        Box::new(CustomKinds),
-        Box::new(Collector),
+        Box::new(CrdController),
+        Box::new(GarbageCollector),
         Box::new(PodCollector { finished: settings.terminated_pods }),
         Box::new(EventCollector { ttl: settings.event_ttl }),
         Box::new(CertificateCollector),
         Box::new(StatefulSetController),
         Box::new(Binder),
         Box::new(Reclaimer),
-        Box::new(Attacher),
+        Box::new(AttachDetachController),
         Box::new(Protection),
         Box::new(EphemeralClaims),
-        Box::new(disks::Provisioner),
-        Box::new(disks::Resizer),
-        Box::new(disks::Deleter),
-        Box::new(disks::Snapshotter),
-        Box::new(disks::Steward),
-        Box::new(disks::Surveyor),
-        Box::new(disks::Tender),
-        Box::new(disks::Leveller),
-        Box::new(disks::SnapshotOrders),
-        Box::new(disks::Rescuer),
+        Box::new(volume_drivers::Provisioner),
+        Box::new(volume_drivers::Resizer),
+        Box::new(volume_drivers::Deleter),
+        Box::new(volume_drivers::Snapshotter),
+        Box::new(volume_drivers::VolumeLifecycle),
+        Box::new(volume_drivers::CapacityController),
+        Box::new(volume_drivers::ReplicaController),
+        Box::new(volume_drivers::ReplicaRebalancer),
+        Box::new(volume_drivers::SnapshotRequests),
+        Box::new(volume_drivers::FailoverController),
         Box::new(SnapshotController),
         Box::new(SnapshotProtection),
         Box::new(DaemonSetController),
@@ -189,7 +195,7 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(CronJobController),
         Box::new(Autoscaler),
         Box::new(Reloader),
-        Box::new(Fallback),
+        Box::new(RollbackController),
         Box::new(Rebalancer),
     ]
 }

@@ -10,7 +10,7 @@
 //!   3. only then does the Job get pods                    one that was deleted before (2) has not run
 //! ```
 
-mod diary;
+mod schedule_history;
 
 use std::time::Duration;
 
@@ -19,20 +19,20 @@ use podium_types::k8s::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job
 use podium_types::k8s::api::core::v1::ObjectReference;
 use podium_types::kinds::batch::cron_job::Schedule;
 use podium_types::time::{parse_time, print_time};
-use podium_types::{Notice, Now, ObjectKey, Propagation, Severity, Step};
+use podium_types::{EventRecord, Now, ObjectKey, Propagation, Severity, Step};
 use serde_json::json;
 
-use crate::bugs::{self, Bug};
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::job::{COMPLETE, end_of};
 use crate::object::{Object, Typed};
 use crate::plan::{Plan, Verb};
+use crate::planted_bugs::{self, Bug};
 use crate::pod::elapsed;
 use crate::workload::counts::{seconds, size};
 use crate::workload::ownership::{claimants, reference_to};
 use crate::workload::pods::Workload;
-use crate::world::{Change, World};
-use diary::Diary;
+use schedule_history::ScheduleHistory;
 
 const COMPONENT: &str = "cronjob-controller";
 /// The annotation that says which time a Job is for. One that was made by hand has none.
@@ -49,7 +49,7 @@ impl Controller for CronJobController {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == CronJob::RESOURCE {
             return vec![(*change.key).clone()];
         }
@@ -57,21 +57,27 @@ impl Controller for CronJobController {
         jobs.flat_map(|job| claimants::<CronJob>(world, job)).collect()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let found = world.whole::<CronJob>(key).filter(|(object, _)| !object.terminating());
         found.and_then(|(object, cron)| plan(world, object, cron, now)).unwrap_or_default()
     }
 
-    fn refused(&self, world: &World, key: &ObjectKey, verb: Verb, message: &str) -> Option<Notice> {
+    fn refused(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        verb: Verb,
+        message: &str,
+    ) -> Option<EventRecord> {
         Workload { object: world.object(key)?, component: COMPONENT }.refused(verb, message)
     }
 }
 
 /// Whether a Job may have pods, as far as a CronJob has a say in that.
-pub(crate) fn may_begin(world: &World, object: &Object, job: &Job) -> bool {
+pub(crate) fn may_begin(world: &Cache, object: &Object, job: &Job) -> bool {
     let owner = object.metadata.controller().and_then(|owner| world.by_uid(&owner.uid));
     let cron = owner.and_then(|owner| CronJob::of(&owner.view));
-    cron.zip(time_of(job)).is_none_or(|(cron, time)| Diary::of(cron).has_served(time))
+    cron.zip(time_of(job)).is_none_or(|(cron, time)| ScheduleHistory::of(cron).has_served(time))
 }
 
 fn time_of(job: &Job) -> Option<Timestamp> {
@@ -80,22 +86,22 @@ fn time_of(job: &Job) -> Option<Timestamp> {
 }
 
 /// A CronJob with its Jobs, the oldest first.
-struct Runs<'a> {
+struct CronJobRuns<'a> {
     workload: Workload<'a>,
     spec: &'a CronJobSpec,
     jobs: Vec<(&'a Object, &'a Job)>,
 }
 
-fn plan(world: &World, object: &Object, cron: &CronJob, now: Now) -> Option<Plan> {
+fn plan(world: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan> {
     let spec = &cron.spec;
     let schedule = Schedule::parse(&spec.schedule, spec.time_zone.as_deref()).ok()?;
     let near = world.dependents(object.uid()).filter(|it| it.key.namespace == object.key.namespace);
     let mut jobs: Vec<_> = near.filter_map(|it| Some((it, &**Job::of(&it.view)?))).collect();
     jobs.sort_by_key(|(job, _)| job.metadata.created);
-    let runs = Runs { workload: Workload { object, component: COMPONENT }, spec, jobs };
-    let (mut plan, mut diary) = (Plan::nothing(), Diary::of(cron));
-    if bugs::active(Bug::ForgetLastRun) {
-        diary = Diary::of(&CronJob { status: None, ..cron.clone() });
+    let runs = CronJobRuns { workload: Workload { object, component: COMPONENT }, spec, jobs };
+    let (mut plan, mut diary) = (Plan::nothing(), ScheduleHistory::of(cron));
+    if planted_bugs::active(Bug::ForgetLastRun) {
+        diary = ScheduleHistory::of(&CronJob { status: None, ..cron.clone() });
     }
     for time in runs.jobs.iter().filter_map(|(_, job)| time_of(job)) {
         diary.serve(time, &schedule);
@@ -130,7 +136,7 @@ fn plan(world: &World, object: &Object, cron: &CronJob, now: Now) -> Option<Plan
     Some(plan)
 }
 
-impl Runs<'_> {
+impl CronJobRuns<'_> {
     /// Those that were made by hand neither hold up a run nor make way for it.
     fn active(&self) -> impl Iterator<Item = &Object> {
         self.jobs

@@ -18,9 +18,10 @@ use std::collections::BTreeMap;
 
 use podium_types::k8s::api::apps::v1::{DaemonSet, DaemonSetStatus};
 use podium_types::k8s::api::core::v1::Node;
-use podium_types::{Notice, Now, ObjectKey};
+use podium_types::{EventRecord, Now, ObjectKey};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Object;
 use crate::plan::{Plan, Verb};
@@ -30,8 +31,7 @@ use crate::workload::history::{History, REVISION, Revision};
 use crate::workload::ownership::{Owner, concerned};
 use crate::workload::pods::{BURST, Workload, burst_of};
 use crate::workload::status;
-use crate::world::{Change, World};
-use placement::{Placement, Welcome};
+use placement::{NodeEligibility, Placement};
 
 pub use startup::NodeStartup;
 
@@ -46,7 +46,7 @@ impl Controller for DaemonSetController {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let [before, after] = [change.before::<Node>(), change.after::<Node>()]
             .map(|node| node.map(|node| (&node.metadata.labels, &node.spec)));
         if before == after {
@@ -55,58 +55,64 @@ impl Controller for DaemonSetController {
         world.all::<DaemonSet>().map(|(key, _)| (**key).clone()).collect()
     }
 
-    fn breadth(&self, world: &World, _: &ObjectKey) -> usize {
+    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().count()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let found = world.whole::<DaemonSet>(key).filter(|(object, _)| !object.terminating());
         let Some((object, set)) = found else { return Plan::nothing() };
         plan(world, object, set, now).unwrap_or_else(|first| first)
     }
 
-    fn refused(&self, world: &World, key: &ObjectKey, verb: Verb, message: &str) -> Option<Notice> {
+    fn refused(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        verb: Verb,
+        message: &str,
+    ) -> Option<EventRecord> {
         Workload { object: world.object(key)?, component: COMPONENT }.refused(verb, message)
     }
 }
 
 /// What a set has on one node.
 #[derive(Default)]
-struct Post<'a> {
-    welcome: Welcome,
+struct NodeDaemons<'a> {
+    welcome: NodeEligibility,
     /// The pod of the latest template.
-    new: Option<Daemon<'a>>,
+    new: Option<DaemonPod<'a>>,
     /// The pod of another.
-    old: Option<Daemon<'a>>,
+    old: Option<DaemonPod<'a>>,
     /// A pod is on its way out. The next would fight it for the node's ports and files.
     clearing: bool,
 }
 
 #[derive(Clone, Copy)]
-struct Daemon<'a> {
+struct DaemonPod<'a> {
     pod: &'a Pod,
     available: bool,
 }
 
 /// By the name of the node.
-type Posts<'a> = BTreeMap<&'a str, Post<'a>>;
+type DaemonsByNode<'a> = BTreeMap<&'a str, NodeDaemons<'a>>;
 
 /// What is to be done.
 #[derive(Default)]
-struct Moves<'a> {
+struct PodChanges<'a> {
     /// The nodes that get a pod.
     create: Vec<&'a str>,
     delete: Vec<&'a Pod>,
 }
 
-impl Post<'_> {
-    fn has(&self, such: impl Fn(&Daemon<'_>) -> bool) -> bool {
+impl NodeDaemons<'_> {
+    fn has(&self, such: impl Fn(&DaemonPod<'_>) -> bool) -> bool {
         self.new.iter().chain(&self.old).any(such)
     }
 }
 
 /// The error is what has to be done before.
-fn plan(world: &World, object: &Object, set: &DaemonSet, now: Now) -> Result<Plan, Plan> {
+fn plan(world: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Plan, Plan> {
     let owner = Owner { object, selector: &set.spec.selector };
     let workload = Workload { object, component: COMPONENT };
     let history = History::of(world, &owner, &set.metadata, &set.spec.template)?;
@@ -114,9 +120,9 @@ fn plan(world: &World, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
     let mut pods =
         owner.each_pod(world, |pod| pod.active() && placement::node_of(pod).is_some())?;
     pods.sort_by_key(|pod| (!pod.ready(), !pod.bound(), pod.metadata.created));
-    let (mut plan, mut moves) = (Plan::nothing(), Moves::default());
-    let post = |node: &Node| Post { welcome: placement.on(node), ..Post::default() };
-    let mut posts: Posts<'_> =
+    let (mut plan, mut moves) = (Plan::nothing(), PodChanges::default());
+    let post = |node: &Node| NodeDaemons { welcome: placement.on(node), ..NodeDaemons::default() };
+    let mut posts: DaemonsByNode<'_> =
         world.all::<Node>().map(|(key, node)| (&*key.name, post(node))).collect();
     for pod in &pods {
         let Some(node) = placement::node_of(pod) else { continue };
@@ -126,11 +132,11 @@ fn plan(world: &World, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
         if !pod.active() {
             post.clearing = true;
             workload.clear_away(pod, now, &mut plan);
-        } else if place.is_some() || post.welcome == Welcome::None {
+        } else if place.is_some() || post.welcome == NodeEligibility::None {
             moves.delete.push(pod);
         } else {
             let available = available(pod, set.spec.min_ready_seconds, now, &mut plan);
-            *place = Some(Daemon { pod, available });
+            *place = Some(DaemonPod { pod, available });
         }
     }
     advance(set, &posts, &mut moves);
@@ -148,15 +154,15 @@ fn plan(world: &World, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
 }
 
 /// Brings each node a step nearer to one pod of the latest template.
-fn advance<'a>(set: &DaemonSet, posts: &Posts<'a>, moves: &mut Moves<'a>) {
-    let wanted = || posts.iter().filter(|(_, post)| post.welcome == Welcome::Wanted);
+fn advance<'a>(set: &DaemonSet, posts: &DaemonsByNode<'a>, moves: &mut PodChanges<'a>) {
+    let wanted = || posts.iter().filter(|(_, post)| post.welcome == NodeEligibility::Wanted);
     let strategy = set.spec.update_strategy.as_ref();
     let strategy = strategy.filter(|strategy| strategy.type_.as_deref() != Some("OnDelete"));
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let most = |amount| share(amount, wanted().count()).unwrap_or_default();
     let surge = most(rolling.and_then(|rolling| rolling.max_surge.as_ref()));
     let mut room = if surge > 0 {
-        let doubled = |post: &Post<'_>| post.new.is_some() && post.old.is_some();
+        let doubled = |post: &NodeDaemons<'_>| post.new.is_some() && post.old.is_some();
         surge.saturating_sub(wanted().filter(|(_, post)| doubled(post)).count())
     } else {
         let missed = wanted().filter(|(_, post)| !post.has(|daemon| daemon.available)).count();
@@ -178,10 +184,11 @@ fn advance<'a>(set: &DaemonSet, posts: &Posts<'a>, moves: &mut Moves<'a>) {
     }
 }
 
-fn report(object: &Object, set: &DaemonSet, posts: &Posts<'_>, plan: &mut Plan) {
-    let (wanted, others): (Vec<&Post<'_>>, Vec<_>) =
-        posts.values().partition(|post| post.welcome == Welcome::Wanted);
-    let with = |such: fn(&Daemon<'_>) -> bool| wanted.iter().filter(|post| post.has(such)).count();
+fn report(object: &Object, set: &DaemonSet, posts: &DaemonsByNode<'_>, plan: &mut Plan) {
+    let (wanted, others): (Vec<&NodeDaemons<'_>>, Vec<_>) =
+        posts.values().partition(|post| post.welcome == NodeEligibility::Wanted);
+    let with =
+        |such: fn(&DaemonPod<'_>) -> bool| wanted.iter().filter(|post| post.has(such)).count();
     let available = with(|daemon| daemon.available);
     let updated = wanted.iter().filter(|post| post.new.is_some() && post.old.is_none()).count();
     let before = set.status.clone().unwrap_or_default();

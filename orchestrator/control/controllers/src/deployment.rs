@@ -25,22 +25,22 @@ use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::pod::Pod;
 use crate::selector;
 use crate::workload::ownership::{Owner, claimants};
-use crate::world::{Change, World};
 
-mod fallback;
+mod replica_sets;
 mod revision;
+mod rollback;
 mod rollout;
-mod sets;
 mod status;
 
-pub use fallback::Fallback;
-use sets::Sets;
+use replica_sets::ReplicaSets;
+pub use rollback::RollbackController;
 
 pub(crate) const COMPONENT: &str = "deployment-controller";
 
@@ -53,7 +53,7 @@ impl Controller for DeploymentController {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         if Deployment::RESOURCE == change.key.resource {
             return vec![(*change.key).clone()];
         }
@@ -76,7 +76,7 @@ impl Controller for DeploymentController {
         keys
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         match (world.object(key), world.get::<Deployment>(key)) {
             (Some(object), Some(deployment)) => plan(world, object, deployment, now),
             _ => Plan::nothing(),
@@ -84,13 +84,13 @@ impl Controller for DeploymentController {
     }
 }
 
-fn plan(world: &World, object: &Object, deployment: &Deployment, now: Now) -> Plan {
+fn plan(world: &Cache, object: &Object, deployment: &Deployment, now: Now) -> Plan {
     if selector::is_empty(&deployment.spec.selector) {
         return Plan::nothing();
     }
     let owned = Owner { object, selector: &deployment.spec.selector }.objects::<ReplicaSet>(world);
     let mut plan = Plan::of(owned.steps);
-    let mut sets = Sets::new(world, deployment, &owned.objects, now);
+    let mut sets = ReplicaSets::new(world, deployment, &owned.objects, now);
     let mut collisions = None;
     let mut cleanup = Vec::new();
     if !object.terminating() {
@@ -115,7 +115,7 @@ fn plan(world: &World, object: &Object, deployment: &Deployment, now: Now) -> Pl
 }
 
 /// Decides how many replicas each ReplicaSet shall have. Gives the new collision count if that changed.
-fn advance(world: &World, deployment: &Deployment, sets: &mut Sets) -> Option<i32> {
+fn advance(world: &Cache, deployment: &Deployment, sets: &mut ReplicaSets) -> Option<i32> {
     revision::sync(deployment, sets);
     let limits = rollout::Limits::of(deployment);
     if deployment.spec.paused == Some(true) || rollout::scaled(sets, &limits) {
@@ -136,7 +136,7 @@ fn advance(world: &World, deployment: &Deployment, sets: &mut Sets) -> Option<i3
 }
 
 /// One step, and a report where the number of replicas changes, for each ReplicaSet that shall be different.
-fn emit(object: &Object, deployment: &Deployment, sets: &Sets, plan: &mut Plan) {
+fn emit(object: &Object, deployment: &Deployment, sets: &ReplicaSets, plan: &mut Plan) {
     let limits = rollout::Limits::of(deployment);
     for set in sets.all() {
         let from = set.before.as_ref().map_or(0, |before| before.spec.replicas.unwrap_or(1));
@@ -157,7 +157,7 @@ fn emit(object: &Object, deployment: &Deployment, sets: &Sets, plan: &mut Plan) 
 
 /// Writes the new ReplicaSet's revision on the Deployment. It comes after the status, and without resourceVersion, so that
 /// both can be in one plan.
-fn number(object: &Object, deployment: &Deployment, sets: &Sets) -> Option<Step> {
+fn number(object: &Object, deployment: &Deployment, sets: &ReplicaSets) -> Option<Step> {
     let revision = sets.new.as_ref()?.annotations.get(revision::REVISION)?;
     let notes = deployment.metadata.annotations.as_ref();
     if notes.and_then(|notes| notes.get(revision::REVISION)) == Some(revision) {

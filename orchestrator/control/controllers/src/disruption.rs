@@ -18,18 +18,18 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::{Now, ObjectKey};
 
+use crate::cache::{Cache, Change, PodCounts};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::pod::{Likeness, Pod, elapsed};
+use crate::pod::{Pod, PodClass, elapsed};
 use crate::selector;
 use crate::workload::counts::number;
 use crate::workload::status;
-use crate::world::{Change, Tally, World};
 
-mod allowance;
+mod eviction_budget;
 
-pub(crate) use allowance::{Allowance, Kept};
+pub(crate) use eviction_budget::{EvictionBlocker, EvictionBudget};
 
 /// A pod that was evicted and has not begun to go after so long stays; whatever kept it, it serves again.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -44,7 +44,7 @@ impl Controller for DisruptionController {
         "disruption-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == PodDisruptionBudget::RESOURCE {
             return vec![(*change.key).clone()];
         }
@@ -70,7 +70,7 @@ impl Controller for DisruptionController {
         keys
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         match (world.object(key), world.get::<PodDisruptionBudget>(key)) {
             (Some(object), Some(budget)) => plan(world, object, budget, now),
             _ => Plan::nothing(),
@@ -78,20 +78,20 @@ impl Controller for DisruptionController {
     }
 }
 
-type Tallies<'a> = [(&'a Arc<Likeness>, &'a Tally)];
+type PodGroups<'a> = [(&'a Arc<PodClass>, &'a PodCounts)];
 
 /// What a budget asks for.
-struct Demand {
+struct BudgetRequirement {
     /// Pods that there should be.
     expected: i64,
     /// Those of them that have to serve.
     healthy: i64,
 }
 
-fn plan(world: &World, object: &Object, budget: &PodDisruptionBudget, now: Now) -> Plan {
+fn plan(world: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) -> Plan {
     let mut plan = Plan::nothing();
     let Some(spec) = &budget.spec else { return plan };
-    let selected = |likeness: &Likeness| {
+    let selected = |likeness: &PodClass| {
         let selector = spec.selector.as_ref();
         selector.is_some_and(|selector| selector::selects(selector, Some(&likeness.labels)))
     };
@@ -140,7 +140,7 @@ fn plan(world: &World, object: &Object, budget: &PodDisruptionBudget, now: Now) 
 
 /// Pods that were evicted lately, and have not begun to go yet.
 fn disrupted(
-    world: &World,
+    world: &Cache,
     object: &Object,
     status: &PodDisruptionBudgetStatus,
     now: Now,
@@ -160,10 +160,10 @@ fn disrupted(
 }
 
 fn demand(
-    world: &World,
+    world: &Cache,
     spec: &PodDisruptionBudgetSpec,
-    tallies: &Tallies<'_>,
-) -> Result<Demand, String> {
+    tallies: &PodGroups<'_>,
+) -> Result<BudgetRequirement, String> {
     let of = |amount: &IntOrString, total: i64| {
         let amount = podium_types::to_value(amount).ok();
         amount.and_then(|it| resolve(&it, total, Rounding::Up)).unwrap_or_default()
@@ -171,22 +171,25 @@ fn demand(
     Ok(match (&spec.max_unavailable, &spec.min_available) {
         (Some(most), _) => {
             let expected = replicas(world, tallies)?;
-            Demand { expected, healthy: expected.saturating_sub(of(most, expected)).max(0) }
+            BudgetRequirement {
+                expected,
+                healthy: expected.saturating_sub(of(most, expected)).max(0),
+            }
         }
         (None, Some(least @ IntOrString::Int(_))) => {
             let there = tallies.iter().map(|(_, tally)| tally.active + tally.terminating).sum();
-            Demand { expected: i64::from(number(there)), healthy: of(least, 0) }
+            BudgetRequirement { expected: i64::from(number(there)), healthy: of(least, 0) }
         }
         (None, Some(least)) => {
             let expected = replicas(world, tallies)?;
-            Demand { expected, healthy: of(least, expected) }
+            BudgetRequirement { expected, healthy: of(least, expected) }
         }
-        (None, None) => Demand { expected: 0, healthy: 0 },
+        (None, None) => BudgetRequirement { expected: 0, healthy: 0 },
     })
 }
 
 /// How many pods those who manage these want together. Pods that nobody manages are not made again, and count for none.
-fn replicas(world: &World, tallies: &Tallies<'_>) -> Result<i64, String> {
+fn replicas(world: &Cache, tallies: &PodGroups<'_>) -> Result<i64, String> {
     let mut wanted = BTreeMap::new();
     for (likeness, tally) in tallies {
         let Some(uid) = likeness.controller() else { continue };
@@ -200,7 +203,7 @@ fn replicas(world: &World, tallies: &Tallies<'_>) -> Result<i64, String> {
 }
 
 /// The workload that an object stands for, and how many pods it wants.
-fn scale<'a>(world: &'a World, object: &'a Object) -> Option<(&'a str, i32)> {
+fn scale<'a>(world: &'a Cache, object: &'a Object) -> Option<(&'a str, i32)> {
     let owner = object.metadata.controller().and_then(|owner| world.by_uid(&owner.uid));
     let workload = owner.filter(|owner| Deployment::of(&owner.view).is_some()).unwrap_or(object);
     Some((workload.uid(), workload.view.replicas()?))

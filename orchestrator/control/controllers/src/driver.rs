@@ -50,32 +50,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_types::containment::{Panic, contain};
+use podium_types::event_record::ExistingEvent;
 use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
 use podium_types::k8s::api::core::v1::Node;
-use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
-use podium_types::notice::Known;
-use podium_types::{Notice, Now, ObjectKey, Severity, Step};
+use podium_types::kinds::autoscaling::metric_query::{MetricsRequest, MetricsResponse};
+use podium_types::panic_containment::{Panic, contain};
+use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
 
-use crate::autoscaler::{Meter, Summaries};
+use crate::autoscaler::{MetricsPoller, Summaries};
+use crate::cache::{Cache, Change, ObjectEvent};
 use crate::controller::Controller;
-use crate::health::{Beat, Health, eviction_delay};
+use crate::node_health::{Heartbeat, NodeHealth, eviction_delay};
 use crate::object::{Event, Typed};
-use crate::plan::{Deed, Report, Verb};
-use crate::scheduler::extenders::{Answer, Question};
-use crate::world::{Change, ObjectEvent, World};
+use crate::plan::{Report, StepRef, Verb};
+use crate::scheduler::extenders::{ExtenderRequest, ExtenderResponse};
 
 mod backlog;
 mod quarantine;
-mod queue;
 #[cfg(test)]
 mod tests;
+mod work_queue;
 
-use backlog::Bulletin;
+use backlog::BacklogPublisher;
 use quarantine::Quarantine;
 
 pub use backlog::Backlog;
-pub use queue::{Queue, TaskKey};
+pub use work_queue::{TaskKey, WorkQueue};
 
 /// How many runs may be under way at once. Enough to fill a group commit of the store, little enough that a plan made now
 /// is carried out soon.
@@ -133,13 +133,13 @@ pub enum Input {
         revision: u64,
     },
     /// The answer to [`Action::Consult`].
-    Consulted(Answer),
+    Consulted(ExtenderResponse),
     /// A node says that it lives. This is noted and nothing else is done, so it costs next to nothing.
-    Heard(Beat),
+    Heard(Heartbeat),
     /// The answer to [`Action::Measure`], without the nodes that gave none.
     Measured(Summaries),
     /// The answer to [`Action::Inquire`].
-    Found(Box<Findings>),
+    Found(Box<MetricsResponse>),
     /// The time of [`Driver::next_wake`] has come.
     Woken,
 }
@@ -196,7 +196,7 @@ pub enum Action {
         calls: Vec<Call>,
     },
     /// Ask extenders of the scheduler about a pod.
-    Consult(Question),
+    Consult(ExtenderRequest),
     /// Make these calls, which do not depend on each other; nobody waits for their outcome.
     Report(Vec<Step>),
     /// Answer with [`Input::Fenced`].
@@ -207,7 +207,7 @@ pub enum Action {
     /// Ask these nodes what their pods use.
     Measure(BTreeSet<Arc<str>>),
     /// Find out what an autoscaler has to know beside that.
-    Inquire(Box<Inquiry>),
+    Inquire(Box<MetricsRequest>),
     /// Tell the log: an object does not fit its kind, and typed controllers do not see it.
     Unreadable {
         /// The object.
@@ -236,9 +236,9 @@ enum Outcome {
 
 /// The loop around all controllers.
 pub struct Driver {
-    world: World,
+    world: Cache,
     controllers: Vec<Box<dyn Controller>>,
-    queue: Queue,
+    queue: WorkQueue,
     runs: BTreeMap<RunId, Run>,
     /// Those of them that wait for a server of others.
     waiting: BTreeSet<RunId>,
@@ -246,9 +246,9 @@ pub struct Driver {
     /// The last step has left plans to be made.
     interrupted: bool,
     /// Who lives, if anybody is to judge that.
-    health: Option<Health>,
-    meter: Meter,
-    bulletin: Bulletin,
+    health: Option<NodeHealth>,
+    meter: MetricsPoller,
+    bulletin: BacklogPublisher,
     quarantine: Quarantine,
     /// How many Events were left out.
     untold: u64,
@@ -257,9 +257,9 @@ pub struct Driver {
 impl Driver {
     /// Starts from a snapshot: every object in `world` counts as new.
     #[must_use]
-    pub fn new(controllers: Vec<Box<dyn Controller>>, world: World) -> Self {
+    pub fn new(controllers: Vec<Box<dyn Controller>>, world: Cache) -> Self {
         let urgent = (0..controllers.len()).filter(|index| controllers[*index].keeps_alive());
-        let queue = Queue::with_urgent(urgent);
+        let queue = WorkQueue::with_urgent(urgent);
         let mut driver = Self {
             world,
             controllers,
@@ -269,8 +269,8 @@ impl Driver {
             last_run: 0,
             interrupted: false,
             health: None,
-            meter: Meter::default(),
-            bulletin: Bulletin::default(),
+            meter: MetricsPoller::default(),
+            bulletin: BacklogPublisher::default(),
             quarantine: Quarantine::default(),
             untold: 0,
         };
@@ -283,7 +283,7 @@ impl Driver {
 
     /// Judges from now on which nodes live.
     #[must_use]
-    pub fn judging(mut self, mut health: Health, now: Now) -> Self {
+    pub fn judging(mut self, mut health: NodeHealth, now: Now) -> Self {
         health.set_eviction_delay(eviction_delay(&self.world));
         self.health = Some(health);
         let nodes: Vec<_> = self.world.all::<Node>().map(|(_, node)| Arc::clone(node)).collect();
@@ -296,13 +296,13 @@ impl Driver {
 
     /// The table of those who are heard, if this driver judges.
     #[must_use]
-    pub fn health(&self) -> Option<&Health> {
+    pub fn health(&self) -> Option<&NodeHealth> {
         self.health.as_ref()
     }
 
     /// What is known.
     #[must_use]
-    pub fn world(&self) -> &World {
+    pub fn world(&self) -> &Cache {
         &self.world
     }
 
@@ -324,7 +324,7 @@ impl Driver {
         if self.interrupted {
             return Some(Duration::ZERO);
         }
-        let look = self.health.as_ref().and_then(Health::next_look);
+        let look = self.health.as_ref().and_then(NodeHealth::next_look);
         [
             self.queue.next_wake(),
             look,
@@ -415,7 +415,7 @@ impl Driver {
         }
     }
 
-    fn found(&mut self, findings: Findings, now: Now) {
+    fn found(&mut self, findings: MetricsResponse, now: Now) {
         let key = findings.inquiry.autoscaler.clone();
         if let Some((uid, advice)) = self.meter.found(&self.world, findings, now) {
             self.world.advice.insert(uid, advice);
@@ -563,7 +563,7 @@ impl Driver {
     /// Has notices recorded as Events, as far as they are worth it.
     fn tell<'a>(
         &mut self,
-        notices: impl Iterator<Item = &'a Notice>,
+        notices: impl Iterator<Item = &'a EventRecord>,
         now: Now,
         actions: &mut Vec<Action>,
     ) {
@@ -605,7 +605,7 @@ impl Driver {
 
 fn ask(
     controllers: &[Box<dyn Controller>],
-    queue: &mut Queue,
+    queue: &mut WorkQueue,
     keys: impl Fn(&dyn Controller) -> Vec<ObjectKey>,
 ) {
     for (index, controller) in controllers.iter().enumerate() {
@@ -616,7 +616,7 @@ fn ask(
 }
 
 /// Whether a step, or the pod of a Bind, was done.
-fn is_done(deed: Deed, results: &[CallResult]) -> bool {
+fn is_done(deed: StepRef, results: &[CallResult]) -> bool {
     match results.get(deed.step) {
         Some(CallResult::Done { .. }) => true,
         Some(CallResult::Partly { refused, .. }) => !refused.contains(&deed.place),
@@ -631,10 +631,10 @@ fn is_done(deed: Deed, results: &[CallResult]) -> bool {
 }
 
 /// The call that records a notice as an Event.
-fn record(world: &World, notice: &Notice, now: Now) -> Step {
+fn record(world: &Cache, notice: &EventRecord, now: Now) -> Step {
     let known = world.object(&notice.key()).and_then(|object| {
         let count = Event::of(&object.view)?.count;
-        Some(Known { uid: object.uid().to_owned(), count })
+        Some(ExistingEvent { uid: object.uid().to_owned(), count })
     });
     notice.record(known.as_ref(), now)
 }

@@ -15,23 +15,23 @@ use podium_types::k8s::api::discovery::v1::{EndpointPort, EndpointSlice};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::{Now, ObjectKey};
 
+use crate::cache::{Cache, Change, ZONE};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::pod::{Pod, Spec};
 use crate::selector::{Labels, includes};
-use crate::world::{Change, World, ZONE};
 
 mod backend;
-mod hints;
 pub mod packing;
+mod topology_hints;
 
 use backend::Backend;
 
 const NAME: &str = "endpointslice-controller";
 
 /// What a slice's endpoints have in common: family of addresses, and ports.
-pub(crate) type Shape = (String, Vec<EndpointPort>);
+pub(crate) type SliceShape = (String, Vec<EndpointPort>);
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
@@ -42,7 +42,7 @@ impl Controller for EndpointSliceController {
         NAME
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let namespace = &change.key.namespace;
         if change.key.resource == Service::RESOURCE {
             return vec![(*change.key).clone()];
@@ -64,11 +64,11 @@ impl Controller for EndpointSliceController {
         true
     }
 
-    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
         listed(world, key)
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         match (world.object(key), world.get::<Service>(key)) {
             (Some(object), Some(service)) => plan(world, object, service),
             _ => Plan::nothing(),
@@ -81,18 +81,18 @@ pub(crate) fn service_key(namespace: &str, name: &str) -> ObjectKey {
 }
 
 /// How many endpoints the slices of a Service have.
-pub(crate) fn listed(world: &World, service: &ObjectKey) -> usize {
+pub(crate) fn listed(world: &Cache, service: &ObjectKey) -> usize {
     let slices = world.slices_of(&service.namespace, &service.name);
     let slices = slices.filter_map(|slice| EndpointSlice::of(&slice.view));
     slices.map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum()
 }
 
 pub(crate) fn service_of(slice: &Object) -> Option<&str> {
-    slice.metadata.labels.get(crate::world::SERVICE_NAME).map(String::as_str)
+    slice.metadata.labels.get(crate::cache::SERVICE_NAME).map(String::as_str)
 }
 
 /// The Services that select any of these pods.
-fn services_of<'a>(world: &World, pods: impl Iterator<Item = &'a Pod>) -> Vec<ObjectKey> {
+fn services_of<'a>(world: &Cache, pods: impl Iterator<Item = &'a Pod>) -> Vec<ObjectKey> {
     let mut keys: Vec<ObjectKey> = pods
         .flat_map(|pod| {
             let labels = &pod.likeness.labels;
@@ -132,7 +132,7 @@ fn zone_changed(change: &Change) -> bool {
     zone(change.before::<Node>()) != zone(change.after::<Node>())
 }
 
-fn plan(world: &World, object: &Object, service: &Service) -> Plan {
+fn plan(world: &Cache, object: &Object, service: &Service) -> Plan {
     let Some(spec) = &service.spec else { return Plan::nothing() };
     let selector = spec.selector.as_ref().filter(|selector| !selector.is_empty());
     let external = spec.type_.as_deref() == Some("ExternalName");
@@ -142,7 +142,7 @@ fn plan(world: &World, object: &Object, service: &Service) -> Plan {
     let selected = world.tallies_with(&object.key.namespace, selector);
     let selected = selected.filter(|(likeness, _)| selects(service, &likeness.labels));
     let pods: Vec<_> = selected.flat_map(|(_, tally)| tally.ranked()).collect();
-    let mut wanted: BTreeMap<ShapeKey, (Shape, Vec<Backend<'_>>)> = BTreeMap::new();
+    let mut wanted: BTreeMap<ShapeKey, (SliceShape, Vec<Backend<'_>>)> = BTreeMap::new();
     for family in families(service) {
         let mut backends: Vec<(&Arc<Spec>, Vec<Backend<'_>>)> = Vec::new();
         for (rank, pod) in pods.iter().filter(|(_, pod)| !pod.finished()) {
@@ -173,7 +173,7 @@ fn plan(world: &World, object: &Object, service: &Service) -> Plan {
 pub(crate) type ShapeKey =
     (String, Vec<(Option<String>, Option<String>, Option<i32>, Option<String>)>);
 
-pub(crate) fn shape_key((family, ports): &Shape) -> ShapeKey {
+pub(crate) fn shape_key((family, ports): &SliceShape) -> ShapeKey {
     let port = |port: &EndpointPort| {
         (port.name.clone(), port.protocol.clone(), port.port, port.app_protocol.clone())
     };

@@ -19,13 +19,13 @@ use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointSlice};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::{Now, ObjectKey, Step};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::endpoint_slice::packing::{self, HEADLESS, MOST};
 use crate::endpoint_slice::{families, listed, service_key, service_of};
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::selector::Labels;
-use crate::world::{Change, World};
 
 mod mirror;
 
@@ -50,7 +50,7 @@ impl Controller for EndpointsController {
         "endpoint-controller"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         let ObjectKey { resource, namespace, name } = &*change.key;
         if [Service::RESOURCE, Endpoints::RESOURCE].contains(resource) {
             return vec![service_key(namespace, name)];
@@ -62,11 +62,11 @@ impl Controller for EndpointsController {
         Vec::new()
     }
 
-    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
         listed(world, key)
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let own = ObjectKey::new(Endpoints::RESOURCE, key.namespace.clone(), key.name.clone());
         let present = world.object(&own);
         let Some(object) = world.object(key) else {
@@ -94,7 +94,7 @@ fn selects_pods(service: &Service) -> bool {
 
 /// Makes the Endpoints of a Service say what its slices do.
 fn follow(
-    world: &World,
+    world: &Cache,
     object: &Object,
     service: &Service,
     present: Option<&std::sync::Arc<Endpoints>>,
@@ -160,15 +160,15 @@ type Ports = Vec<(Option<String>, Option<String>, Option<i32>)>;
 #[derive(Default)]
 struct Group<'a> {
     ports: Vec<EndpointPort>,
-    ready: Lowest<'a>,
-    not_ready: Lowest<'a>,
+    ready: LowestAddresses<'a>,
+    not_ready: LowestAddresses<'a>,
 }
 
 /// The lowest addresses of a list: as many as can stay, and one to show that not all can. Of thousands, the others are never copied.
 #[derive(Default)]
-struct Lowest<'a>(BTreeMap<(Option<IpAddr>, &'a str), &'a Endpoint>);
+struct LowestAddresses<'a>(BTreeMap<(Option<IpAddr>, &'a str), &'a Endpoint>);
 
-impl<'a> Lowest<'a> {
+impl<'a> LowestAddresses<'a> {
     fn add(&mut self, ip: &'a str, endpoint: &'a Endpoint) {
         let place = (ip.parse().ok(), ip);
         let is_full = self.0.len() > MOST_ADDRESSES;
@@ -187,7 +187,7 @@ impl<'a> Lowest<'a> {
 }
 
 /// What the slices of a Service say in the family of its first address.
-fn subsets(world: &World, object: &Object, service: &Service) -> Vec<EndpointSubset> {
+fn subsets(world: &Cache, object: &Object, service: &Service) -> Vec<EndpointSubset> {
     let family = families(service).into_iter().next().unwrap_or_default();
     let mut groups: BTreeMap<Ports, Group<'_>> = BTreeMap::new();
     for slice in world.slices_of(&object.key.namespace, &object.key.name) {
@@ -264,7 +264,7 @@ mod tests {
     fn of_thousands_the_lowest_are_kept_and_one_more() {
         let ip = |number: u32| std::net::Ipv4Addr::from_bits(number).to_string();
         let all: Vec<String> = (0..6_000).map(|number| ip(number * 7 % 3_000)).collect();
-        let (endpoint, mut lowest) = (Endpoint::default(), Lowest::default());
+        let (endpoint, mut lowest) = (Endpoint::default(), LowestAddresses::default());
         all.iter().for_each(|ip| lowest.add(ip, &endpoint));
         let kept = lowest.list().into_iter().flatten().map(|address| address.ip);
         assert!(kept.eq((0..=1_000).map(ip)));

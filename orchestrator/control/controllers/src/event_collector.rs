@@ -12,11 +12,11 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use podium_types::{Now, ObjectKey, Propagation, Step};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Event, Object, Typed};
 use crate::plan::Plan;
 use crate::pod::elapsed;
-use crate::world::{Change, World};
 
 /// The most events that one plan removes: an hour's worth of a busy cluster must not keep the store from all else.
 const BURST: usize = 500;
@@ -33,14 +33,14 @@ impl Controller for EventCollector {
         "event-collector"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let is_next = change.key.resource == Event::RESOURCE
             && change.after.is_some()
             && world.events().next() == Some(&change.key);
         if is_next { vec![ObjectKey::new(Event::RESOURCE, "", "")] } else { Vec::new() }
     }
 
-    fn plan(&self, world: &World, _: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, _: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
         let known = |key: &Arc<ObjectKey>| Some((world.object(key)?, world.get::<Event>(key)?));
         let newest = world.events().rev().filter_map(known);
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn events_go_when_they_are_old_and_when_they_are_from_far_ahead() {
-        let mut world = World::new();
+        let mut world = Cache::new();
         let events = [
             ("old", "2026-11-21T08:59:00Z"),
             ("recent", "2026-11-21T09:30:00Z"),

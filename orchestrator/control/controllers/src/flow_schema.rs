@@ -3,16 +3,16 @@
 use podium_types::k8s::api::flowcontrol::v1::{FlowSchema, FlowSchemaCondition};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use podium_types::kind::resources::{FLOW_SCHEMAS, PRIORITY_LEVELS};
+use podium_types::kinds::flowcontrol::builtin;
 use podium_types::kinds::flowcontrol::flow_schema::DANGLING;
-use podium_types::kinds::flowcontrol::standard;
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::{Value, json};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::workload::status;
-use crate::world::{Change, World};
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
@@ -23,7 +23,7 @@ impl Controller for FlowController {
         "flow-schema-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let key = &*change.key;
         if key.resource == FLOW_SCHEMAS {
             return vec![key.clone()];
@@ -35,13 +35,13 @@ impl Controller for FlowController {
         its.map(|(key, _)| (**key).clone()).chain([key.clone()]).collect()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let step = if world.object(key).is_some() {
             world
                 .whole::<FlowSchema>(key)
                 .and_then(|(object, schema)| tell(world, object, schema, now))
         } else {
-            let missed = standard::objects().into_iter().find(|(of, _)| of == key);
+            let missed = builtin::objects().into_iter().find(|(of, _)| of == key);
             missed.map(|(key, object)| Step::Create { resource: key.resource, object })
         };
         Plan::of(step.into_iter().collect())
@@ -53,7 +53,7 @@ fn level_of(schema: &FlowSchema) -> ObjectKey {
 }
 
 /// Says in the condition `Dangling` how it is, if it does not say so yet.
-fn tell(world: &World, object: &Object, schema: &FlowSchema, now: Now) -> Option<Step> {
+fn tell(world: &Cache, object: &Object, schema: &FlowSchema, now: Now) -> Option<Step> {
     let level = level_of(schema);
     let (status, reason, verb) = match world.object(&level) {
         Some(_) => ("False", "Found", "is"),

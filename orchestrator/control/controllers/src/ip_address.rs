@@ -10,11 +10,11 @@ use podium_types::k8s::api::networking::v1::IPAddress;
 use podium_types::kinds::networking::ip_address::{ALLOCATOR, MANAGED_BY, of_service};
 use podium_types::{Now, ObjectKey, Step};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::endpoint_slice::packing;
 use crate::object::Typed;
 use crate::plan::Plan;
-use crate::world::{Change, World};
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
@@ -25,7 +25,7 @@ impl Controller for AddressController {
         "service-ip-address-controller"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == Service::RESOURCE {
             let of = |service: Option<&std::sync::Arc<Service>>| {
                 service.map(|service| addresses(service)).unwrap_or_default()
@@ -44,7 +44,7 @@ impl Controller for AddressController {
         Vec::new()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         if key.resource == Service::RESOURCE {
             let Some(service) = world.get::<Service>(key) else { return Plan::nothing() };
             let addresses = addresses(service).into_iter();

@@ -15,17 +15,18 @@
 //! `outcome` says what the end of one pod means, `verdict` what all of them mean for the Job, `staff` which pods come and go, and
 //! `release` lets go of pods whose Job does not count any more.
 
-mod ledger;
-mod outcome;
-mod release;
-mod staff;
-mod verdict;
+mod completion;
+mod failure_policy;
+mod finalizer;
+mod manage_pods;
+mod pod_tracking;
 
 use podium_types::k8s::api::batch::v1::{CronJob, Job, JobCondition, JobSpec, JobStatus};
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
-use podium_types::{Notice, Now, ObjectKey, Propagation, Severity};
+use podium_types::{EventRecord, Now, ObjectKey, Propagation, Severity};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::cron_job;
 use crate::node_lifecycle::taint;
@@ -36,12 +37,11 @@ use crate::workload::counts::{nonzero, number, seconds};
 use crate::workload::ownership::{Owner, claimants};
 use crate::workload::pods::Workload;
 use crate::workload::status;
-use crate::world::{Change, World};
-use ledger::Ledger;
-use outcome::Worker;
-use verdict::Verdict;
+use completion::JobResult;
+use failure_policy::JobPod;
+use pod_tracking::PodTracker;
 
-pub use release::JobPodRelease;
+pub use finalizer::JobPodRelease;
 
 const COMPONENT: &str = "job-controller";
 /// The `managedBy` of Jobs that are ours, if they have one.
@@ -60,7 +60,7 @@ impl Controller for JobController {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let of_pod = |pod: &Object| claimants::<Job>(world, pod);
         if change.key.resource == Job::RESOURCE {
             vec![(*change.key).clone()]
@@ -77,11 +77,11 @@ impl Controller for JobController {
         }
     }
 
-    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
         world.object(key).map_or(0, |object| world.dependents_count(object.uid()))
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some((object, job)) = world.whole::<Job>(key) else { return Plan::nothing() };
         let (Some(spec), Some(selector)) = (&job.spec, object.view.selector()) else {
             return Plan::nothing();
@@ -97,13 +97,19 @@ impl Controller for JobController {
             Ok(pods) => pods,
             Err(first) => return first,
         };
-        let workers = pods.into_iter().map(|pod| Worker::of(pod, spec)).collect();
+        let workers = pods.into_iter().map(|pod| JobPod::of(pod, spec)).collect();
         let workload = Workload { object, component: COMPONENT };
         let stored = job.status.clone().unwrap_or_default();
-        Batch { world, workload, spec, stored, workers, now }.plan()
+        JobSync { world, workload, spec, stored, workers, now }.plan()
     }
 
-    fn refused(&self, world: &World, key: &ObjectKey, verb: Verb, message: &str) -> Option<Notice> {
+    fn refused(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        verb: Verb,
+        message: &str,
+    ) -> Option<EventRecord> {
         Workload { object: world.object(key)?, component: COMPONENT }.refused(verb, message)
     }
 }
@@ -129,20 +135,20 @@ fn expire(object: &Object, spec: &JobSpec, end: &JobCondition, now: Now) -> Plan
 }
 
 /// A Job that has not ended, as one plan finds it.
-struct Batch<'a> {
-    world: &'a World,
+struct JobSync<'a> {
+    world: &'a Cache,
     workload: Workload<'a>,
     spec: &'a JobSpec,
     stored: JobStatus,
-    workers: Vec<Worker<'a>>,
+    workers: Vec<JobPod<'a>>,
     now: Now,
 }
 
-impl Batch<'_> {
+impl JobSync<'_> {
     fn plan(&self) -> Plan {
         let (mut plan, mut status) = (Plan::nothing(), self.stored.clone());
-        let decided = Verdict::stored(&self.stored);
-        let ledger = Ledger::of(self, decided.is_some(), &mut plan);
+        let decided = JobResult::stored(&self.stored);
+        let ledger = PodTracker::of(self, decided.is_some(), &mut plan);
         ledger.write(self.spec, &mut status);
         status.active = nonzero(self.active().count());
         status.ready = Some(number(self.active().filter(|worker| worker.pod.ready()).count()));
@@ -152,7 +158,7 @@ impl Batch<'_> {
             (ledger.is_settled() && self.is_quiet()).then(|| self.close(&verdict, &mut status))
         } else {
             let notice = self.keep_time(&mut status);
-            match Verdict::of(self, &ledger, &mut plan) {
+            match JobResult::of(self, &ledger, &mut plan) {
                 Some(it) => self.set(&mut status, (it.target(), true), &it.reason, &it.message),
                 None => self.staff(&ledger, &mut plan),
             }
@@ -166,7 +172,7 @@ impl Batch<'_> {
         plan
     }
 
-    fn active(&self) -> impl Iterator<Item = &Worker<'_>> {
+    fn active(&self) -> impl Iterator<Item = &JobPod<'_>> {
         self.workers.iter().filter(|worker| worker.pod.active())
     }
 
@@ -183,7 +189,7 @@ impl Batch<'_> {
     }
 
     /// The time of a Job counts from its start, and anew when it is resumed.
-    fn keep_time(&self, status: &mut JobStatus) -> Option<Notice> {
+    fn keep_time(&self, status: &mut JobStatus) -> Option<EventRecord> {
         let suspended = self.is_suspended();
         let start = status.start_time.take().unwrap_or(Time(self.now.wall));
         status.start_time = (!suspended).then_some(start);
@@ -196,8 +202,8 @@ impl Batch<'_> {
         Some(self.workload.notice(word, message))
     }
 
-    fn close(&self, verdict: &Verdict, status: &mut JobStatus) -> Notice {
-        let Verdict { success, reason, message } = verdict;
+    fn close(&self, verdict: &JobResult, status: &mut JobStatus) -> EventRecord {
+        let JobResult { success, reason, message } = verdict;
         self.set(status, (if *success { COMPLETE } else { FAILED }, true), reason, message);
         status.terminating = Some(0);
         if *success {

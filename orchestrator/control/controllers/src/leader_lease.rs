@@ -9,10 +9,10 @@ use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::{Now, ObjectKey, Step, namespace};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::world::{Change, World};
 
 /// What it is called.
 pub const NAME: &str = podium_types::kinds::coordination::lease::LEADER;
@@ -29,7 +29,7 @@ impl Controller for LeaderLease {
         "leader-lease-controller"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         if *change.key == key() || *change.key == ObjectKey::of_namespace(namespace::SYSTEM) {
             vec![key()]
         } else {
@@ -37,7 +37,7 @@ impl Controller for LeaderLease {
         }
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let home = world.object(&ObjectKey::of_namespace(namespace::SYSTEM));
         if self.holder.is_empty() || home.is_none_or(Object::terminating) {
             return Plan::nothing();

@@ -2,7 +2,7 @@
 //!
 //! # The pieces
 //!
-//! - [`World`] is what is known: every object of the API, typed and indexed, built from the store's watch stream alone; and the
+//! - [`Cache`] is what is known: every object of the API, typed and indexed, built from the store's watch stream alone; and the
 //!   books that follow from it, so that a plan costs what has changed and not what there is.
 //! - A [`Controller`] turns the part of the world that one key names into a [`Plan`]: a list of [`Step`]s, each one call
 //!   of the API, and the time at which to look again if nothing happens before.
@@ -22,33 +22,34 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 pub mod autoscaler;
-pub mod balancer;
-pub mod bugs;
+pub mod cache;
 pub mod certificate_collector;
 pub mod cluster_upgrade;
-pub mod collector;
 pub mod controller;
+pub mod crd;
 pub mod cron_job;
-pub mod custom_kinds;
 pub mod daemon_set;
 pub mod deployment;
-pub mod disks;
 pub mod disruption;
 pub mod driver;
+pub mod endpoint_draining;
 pub mod endpoint_slice;
 pub mod endpoints;
 pub mod event_collector;
 pub mod flow_schema;
-pub mod health;
+pub mod garbage_collector;
 pub mod ip_address;
 pub mod job;
 pub mod leader_lease;
+pub mod load_balancer;
 pub mod namespace;
+pub mod node_health;
+pub mod node_ipam;
 pub mod node_lease;
 pub mod node_lifecycle;
-pub mod node_ranges;
 pub mod object;
 pub mod plan;
+pub mod planted_bugs;
 pub mod pod;
 pub mod pod_collector;
 pub mod pod_roster;
@@ -59,16 +60,15 @@ pub mod role_aggregation;
 pub mod scheduler;
 pub mod selector;
 pub mod service_cidr;
-pub mod snapshot;
 pub mod stateful_set;
 pub mod storage;
 pub mod taint_eviction;
+pub mod volume_drivers;
+pub mod volume_snapshot;
 pub mod voters;
-pub mod withdrawal;
 mod workload;
-pub mod world;
 
+pub use cache::{Cache, Change, ObjectEvent};
 pub use controller::{Controller, Settings, controllers};
-pub use object::{Bare, Object, Typed, View};
+pub use object::{Object, TypeMeta, Typed, TypedView};
 pub use plan::{Plan, Report};
-pub use world::{Change, ObjectEvent, World};

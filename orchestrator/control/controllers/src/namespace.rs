@@ -15,12 +15,12 @@ use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey, Propagation, Step};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, ROOT_CA, Typed};
 use crate::plan::Plan;
-use crate::world::{Change, World};
 
-mod remaining;
+mod remaining_content;
 
 const FINALIZER: &str = "kubernetes";
 const SERVICE_ACCOUNT: &str = "default";
@@ -37,7 +37,7 @@ impl Controller for NamespaceController {
         "namespace-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == resources::NAMESPACES {
             return vec![(*change.key).clone()];
         }
@@ -46,7 +46,7 @@ impl Controller for NamespaceController {
         if ends || is_standard(&change.key) { vec![key] } else { Vec::new() }
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         match (world.object(key), world.get::<Namespace>(key)) {
             (Some(object), Some(namespace)) if object.terminating() => {
                 end(world, object, namespace, now)
@@ -63,7 +63,7 @@ fn is_standard(key: &ObjectKey) -> bool {
 }
 
 impl NamespaceController {
-    fn furnish(&self, world: &World, namespace: &str) -> Plan {
+    fn furnish(&self, world: &Cache, namespace: &str) -> Plan {
         let mut plan = Plan::nothing();
         let account = ObjectKey::new(resources::SERVICE_ACCOUNTS, namespace, SERVICE_ACCOUNT);
         if world.object(&account).is_none() {
@@ -81,7 +81,7 @@ impl NamespaceController {
         plan
     }
 
-    fn root_ca(&self, world: &World, namespace: &str) -> Option<Step> {
+    fn root_ca(&self, world: &Cache, namespace: &str) -> Option<Step> {
         let data = json!({"ca.crt": self.root_ca_pem});
         let key = ObjectKey::new(ConfigMap::RESOURCE, namespace, ROOT_CA);
         let Some(present) = world.get::<ConfigMap>(&key) else {
@@ -115,7 +115,7 @@ impl NamespaceController {
 const DESCRIPTION: &str =
     "The certificate authority that signs the API's serving certificate, for clients in pods.";
 
-fn end(world: &World, object: &Object, namespace: &Namespace, now: Now) -> Plan {
+fn end(world: &Cache, object: &Object, namespace: &Namespace, now: Now) -> Plan {
     let mut plan = Plan::nothing();
     let content: Vec<&Object> = world.content(&object.key.name).collect();
     let is_pod = |object: &&Object| object.key.resource == resources::PODS;
@@ -152,7 +152,7 @@ fn finalize(object: &Object, namespace: &Namespace) -> Option<Step> {
 
 fn report(object: &Object, namespace: &Namespace, content: &[&Object], now: Now) -> Option<Step> {
     let before = namespace.status.clone().unwrap_or_default();
-    let conditions = remaining::conditions(before.conditions.as_deref(), content, now);
+    let conditions = remaining_content::conditions(before.conditions.as_deref(), content, now);
     let status =
         NamespaceStatus { conditions: Some(conditions), phase: Some("Terminating".to_owned()) };
     if status == before {

@@ -1,18 +1,18 @@
 //! The Lease of each Node, `kube-node-lease/<name>`, for tools that look when a node was heard.
 //!
 //! It is made once, belongs to its Node, and goes with it. Nobody renews it: heartbeats enter no log, and whoever reads a Lease
-//! is told the last one (`podium_api::seams::Beats`). Nothing in Podium decides by it; `crate::health` does.
+//! is told the last one (`podium_api::host_traits::HeartbeatSource`). Nothing in Podium decides by it; `crate::node_health` does.
 
 use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{Now, ObjectKey, Step, namespace};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
-use crate::health::Timings;
+use crate::node_health::Timings;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::world::{Change, World};
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
@@ -23,7 +23,7 @@ impl Controller for NodeLease {
         "node-lease-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let key = &change.key;
         if key.resource == Node::RESOURCE {
             vec![key_of(&key.name)]
@@ -36,7 +36,7 @@ impl Controller for NodeLease {
         }
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let node = ObjectKey::new(Node::RESOURCE, "", key.name.clone());
         let there = |key: &ObjectKey| world.object(key).filter(|object| !object.terminating());
         let (Some(node), Some(_)) =

@@ -1,6 +1,6 @@
 //! The node lifecycle controller: what a node's state means for its Node object and for its pods.
 //!
-//! [`crate::health`] judges who lives; this makes objects of it. Which pods have to leave is [`crate::taint_eviction`]'s.
+//! [`crate::node_health`] judges who lives; this makes objects of it. Which pods have to leave is [`crate::taint_eviction`]'s.
 //!
 //! | the node | condition Ready | its taints | its pods |
 //! |---|---|---|---|
@@ -22,15 +22,15 @@
 
 use podium_types::k8s::api::core::v1::{Node, PodCondition};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
-use podium_types::{Machine, Notice, Now, ObjectKey, Severity, Step};
+use podium_types::{EventRecord, Machine, Now, ObjectKey, Severity, Step};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
-use crate::health::{Judgement, Life};
+use crate::node_health::{Liveness, NodeAssessment};
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::pod::{self, Pod};
-use crate::world::{Change, World};
 
 pub mod condition;
 mod role;
@@ -47,12 +47,12 @@ impl Controller for NodeLifecycle {
         "node-lifecycle-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == Node::RESOURCE || change.key.resource == Machine::RESOURCE {
             return vec![key_of(&change.key.name)];
         }
         let pod = change.after::<Pod>();
-        let pod = pod.filter(|pod| life(world, &pod.node) == Some(Life::Dead) && serves(pod));
+        let pod = pod.filter(|pod| life(world, &pod.node) == Some(Liveness::Dead) && serves(pod));
         pod.map(|pod| key_of(&pod.node)).into_iter().collect()
     }
 
@@ -64,7 +64,7 @@ impl Controller for NodeLifecycle {
         true
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let (Some(object), Some(node)) = (world.object(key), world.get::<Node>(key)) else {
             return Plan::nothing();
         };
@@ -82,7 +82,7 @@ impl Controller for NodeLifecycle {
             plan.steps.extend(role::correct(world, key, node));
         }
         plan.steps.extend(condition::machine_unknown(world, &key.name, judgement, now));
-        if judgement.is_some_and(|judgement| judgement.life == Life::Dead) {
+        if judgement.is_some_and(|judgement| judgement.life == Liveness::Dead) {
             let serving = world.pods_on(&key.name).filter(|pod| serves(pod));
             plan.steps.extend(serving.filter_map(|pod| withdraw(pod, now)));
         }
@@ -94,7 +94,7 @@ fn key_of(node: &str) -> ObjectKey {
     ObjectKey::new(Node::RESOURCE, "", node)
 }
 
-fn life(world: &World, node: &str) -> Option<Life> {
+fn life(world: &Cache, node: &str) -> Option<Liveness> {
     world.judgement(node).map(|judgement| judgement.life)
 }
 
@@ -121,9 +121,9 @@ fn withdraw(pod: &Pod, now: Now) -> Option<Step> {
     Some(pod.set_conditions(&all))
 }
 
-fn notice(node: &Object, judgement: Option<&Judgement>) -> Notice {
-    let lost =
-        judgement.is_some_and(|judgement| matches!(judgement.life, Life::Dead | Life::Doubted));
+fn notice(node: &Object, judgement: Option<&NodeAssessment>) -> EventRecord {
+    let lost = judgement
+        .is_some_and(|judgement| matches!(judgement.life, Liveness::Dead | Liveness::Doubted));
     let reason = if lost { "NodeNotReady" } else { "NodeReady" };
     let message = format!("Node {} status is now: {reason}", node.key.name);
     node.notice(COMPONENT, Severity::Normal, reason, message)

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use podium_network_policy::roster::PodRoster;
-use podium_types::custom::standing::Outline;
+use podium_network_policy::pod_roster::PodRoster;
+use podium_types::crd::naming::CrdSummary;
 use podium_types::k8s::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
 };
@@ -34,22 +34,22 @@ use podium_types::kinds::podium::bgp_peer::BgpPeer;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::kinds::podium::scheduler_profile::SchedulerProfile;
 use podium_types::{
-    ClusterUpgrade, GroupResource, Machine, Notice, ObjectKey, Propagation, Regarding, Severity,
-    Step,
+    ClusterUpgrade, EventRecord, GroupResource, Machine, ObjectKey, Propagation, Regarding,
+    Severity, Step,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::cache::Interner;
 use crate::pod::Pod;
 use crate::storage;
-use crate::world::Shared;
 
 mod event;
 mod metadata;
 mod values;
 
 pub use event::Event;
-pub(crate) use metadata::Text as MetadataText;
+pub(crate) use metadata::StoredMetadata;
 pub use metadata::{Metadata, OwnerReference};
 pub use values::Values;
 
@@ -58,7 +58,7 @@ pub const ROOT_CA: &str = "kube-root-ca.crt";
 
 /// What an object says that it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Bare {
+pub struct TypeMeta {
     /// `group/version`.
     pub api_version: String,
     /// The kind.
@@ -70,9 +70,9 @@ pub struct Bare {
 pub struct ReplicationController(pub ReplicaSet);
 
 impl ReplicationController {
-    fn decode(json: &[u8]) -> Result<View, serde_json::Error> {
+    fn decode(json: &[u8]) -> Result<TypedView, serde_json::Error> {
         let set = read(&serde_json::to_vec(&as_replica_set(&read(json)?))?)?;
-        Ok(View::ReplicationController(Arc::new(Self(set))))
+        Ok(TypedView::ReplicationController(Arc::new(Self(set))))
     }
 }
 
@@ -82,7 +82,7 @@ impl ReplicationController {
     missing_docs,
     reason = "each variant holds the kind of that name; the last ones have words"
 )]
-pub enum View {
+pub enum TypedView {
     APIService(Arc<APIService>),
     Namespace(Arc<Namespace>),
     Node(Arc<Node>),
@@ -125,17 +125,17 @@ pub enum View {
     Capacity(Arc<storage::Capacity>),
     Allotment(Arc<Allotment>),
     ReplicatedVolume(Arc<ReplicatedVolume>),
-    /// One of the custom kinds of [`crate::snapshot`].
+    /// One of the custom kinds of [`crate::volume_snapshot`].
     Snapshotting(Arc<serde_json::Value>),
     /// A CustomResourceDefinition.
-    Outline(Arc<Outline>),
+    Outline(Arc<CrdSummary>),
     /// A Secret or any other ConfigMap.
     Values(Arc<Values>),
     /// Any other kind, and objects that do not have the shape of their kind.
-    Bare(Arc<Bare>),
+    Bare(Arc<TypeMeta>),
 }
 
-impl View {
+impl TypedView {
     /// By what a workload selects its pods.
     pub(crate) fn selector(&self) -> Option<&LabelSelector> {
         match self {
@@ -178,7 +178,7 @@ pub trait Typed: Sized {
     /// What references call it.
     const KIND: &'static str;
     /// The object, if a view holds this kind.
-    fn of(view: &View) -> Option<&Arc<Self>>;
+    fn of(view: &TypedView) -> Option<&Arc<Self>>;
 }
 
 macro_rules! typed {
@@ -186,29 +186,29 @@ macro_rules! typed {
         $(impl Typed for $kind {
             const RESOURCE: GroupResource = $resource;
             const KIND: &'static str = stringify!($kind);
-            fn of(view: &View) -> Option<&Arc<Self>> {
-                if let View::$kind(object) = view { Some(object) } else { None }
+            fn of(view: &TypedView) -> Option<&Arc<Self>> {
+                if let TypedView::$kind(object) = view { Some(object) } else { None }
             }
         })*
     };
 }
 
-impl Typed for Outline {
+impl Typed for CrdSummary {
     const RESOURCE: GroupResource = resources::CUSTOM_RESOURCE_DEFINITIONS;
     const KIND: &'static str = "CustomResourceDefinition";
-    fn of(view: &View) -> Option<&Arc<Self>> {
-        if let View::Outline(outline) = view { Some(outline) } else { None }
+    fn of(view: &TypedView) -> Option<&Arc<Self>> {
+        if let TypedView::Outline(outline) = view { Some(outline) } else { None }
     }
 }
 
 macro_rules! whole {
     ($($kind:ident),* $(,)?) => {
         /// Reads an object of a kind that is kept whole; `None` for other kinds.
-        fn read_whole(key: &ObjectKey, revision: u64, json: &[u8]) -> Option<Result<View, serde_json::Error>> {
+        fn read_whole(key: &ObjectKey, revision: u64, json: &[u8]) -> Option<Result<TypedView, serde_json::Error>> {
             $(if key.resource == $kind::RESOURCE {
                 return Some(read::<$kind>(json).map(|mut object| {
                     object.metadata.resource_version = Some(revision.to_string());
-                    View::$kind(Arc::new(object))
+                    TypedView::$kind(Arc::new(object))
                 }));
             })*
             None
@@ -276,7 +276,7 @@ pub struct Object {
     /// Who it is, and whose.
     pub metadata: Arc<Metadata>,
     /// What it is.
-    pub view: View,
+    pub view: TypedView,
     /// Why its contents could not be read as its kind, if so. Typed controllers do not see such an object; the collector
     /// and namespace deletion do.
     pub defect: Option<Arc<str>>,
@@ -285,19 +285,19 @@ pub struct Object {
 /// What every object begins with.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Head {
+struct ObjectHeader {
     api_version: String,
     kind: String,
-    metadata: MetadataText,
+    metadata: StoredMetadata,
 }
 
 impl Object {
-    /// Reads an object as it is stored. Never fails: an object that does not fit its kind becomes [`View::Bare`].
+    /// Reads an object as it is stored. Never fails: an object that does not fit its kind becomes [`TypedView::Bare`].
     pub(crate) fn decode(
         key: &Arc<ObjectKey>,
         revision: u64,
         json: &Bytes,
-        shared: &mut Shared,
+        shared: &mut Interner,
     ) -> Self {
         let object = |metadata, view, defect: Option<serde_json::Error>| Self {
             key: Arc::clone(key),
@@ -310,37 +310,38 @@ impl Object {
         let view = if key.resource == Pod::RESOURCE {
             match Pod::decode(key, revision, json, shared) {
                 Ok(pod) => {
-                    return object(Arc::clone(&pod.metadata), View::Pod(Arc::new(pod)), None);
+                    return object(Arc::clone(&pod.metadata), TypedView::Pod(Arc::new(pod)), None);
                 }
                 Err(error) => Some(Err(error)),
             }
         } else if key.resource == Event::RESOURCE {
             match Event::decode(json, shared) {
                 Ok((event, metadata)) => {
-                    return object(Arc::new(metadata), View::Event(Arc::new(event)), None);
+                    return object(Arc::new(metadata), TypedView::Event(Arc::new(event)), None);
                 }
                 Err(error) => Some(Err(error)),
             }
         } else if key.resource == ReplicationController::RESOURCE {
             Some(ReplicationController::decode(json))
-        } else if crate::snapshot::is_kind(&key.resource) {
-            Some(read(json).map(|object| View::Snapshotting(Arc::new(object))))
-        } else if key.resource == Outline::RESOURCE {
-            Some(read(json).map(|outline| View::Outline(Arc::new(outline))))
+        } else if crate::volume_snapshot::is_kind(&key.resource) {
+            Some(read(json).map(|object| TypedView::Snapshotting(Arc::new(object))))
+        } else if key.resource == CrdSummary::RESOURCE {
+            Some(read(json).map(|outline| TypedView::Outline(Arc::new(outline))))
         } else if key.resource == resources::SECRETS
             || (key.resource == ConfigMap::RESOURCE && key.name != ROOT_CA)
         {
-            Some(Ok(View::Values(Arc::new(Values::new(json.clone())))))
+            Some(Ok(TypedView::Values(Arc::new(Values::new(json.clone())))))
         } else {
             storage::read(key, revision, json).or_else(|| read_whole(key, revision, json))
         };
         let view = view.and_then(|view| view.map_err(|error| defect = Some(error)).ok());
-        let head: Head = read(json).unwrap_or_else(|error| {
+        let head: ObjectHeader = read(json).unwrap_or_else(|error| {
             defect.get_or_insert(error);
-            Head::default()
+            ObjectHeader::default()
         });
-        let Head { api_version, kind, metadata } = head;
-        let view = view.unwrap_or_else(|| View::Bare(Arc::new(Bare { api_version, kind })));
+        let ObjectHeader { api_version, kind, metadata } = head;
+        let view =
+            view.unwrap_or_else(|| TypedView::Bare(Arc::new(TypeMeta { api_version, kind })));
         object(Arc::new(Metadata::new(metadata, shared)), view, defect)
     }
 
@@ -349,11 +350,11 @@ impl Object {
         key: &Arc<ObjectKey>,
         revision: u64,
         json: &[u8],
-        shared: &mut Shared,
+        shared: &mut Interner,
     ) -> Self {
-        let Head { api_version, kind, metadata } = read(json).unwrap_or_default();
+        let ObjectHeader { api_version, kind, metadata } = read(json).unwrap_or_default();
         let metadata = Arc::new(Metadata::new(metadata, shared));
-        let view = View::Bare(Arc::new(Bare { api_version, kind }));
+        let view = TypedView::Bare(Arc::new(TypeMeta { api_version, kind }));
         Self { key: Arc::clone(key), revision, metadata, view, defect: None }
     }
 
@@ -374,8 +375,8 @@ impl Object {
     pub fn type_names(&self) -> (&str, &str) {
         let known = kinds::stored(&self.key.resource).map(|resource| &resource.kind);
         match (&self.view, known) {
-            (View::Bare(bare), _) if !bare.kind.is_empty() => (&bare.api_version, &bare.kind),
-            (View::Snapshotting(json), _) => {
+            (TypedView::Bare(bare), _) if !bare.kind.is_empty() => (&bare.api_version, &bare.kind),
+            (TypedView::Snapshotting(json), _) => {
                 let text = |field: &str| json[field].as_str().unwrap_or_default();
                 (text("apiVersion"), text("kind"))
             }
@@ -417,7 +418,7 @@ impl Object {
         severity: Severity,
         reason: &str,
         message: String,
-    ) -> Notice {
+    ) -> EventRecord {
         let (api_version, kind) = self.type_names();
         let regarding = Regarding {
             key: (*self.key).clone(),
@@ -428,6 +429,6 @@ impl Object {
             field_path: String::new(),
         };
         let reason = reason.to_owned();
-        Notice { regarding, severity, reason, message, action: "", component }
+        EventRecord { regarding, severity, reason, message, action: "", component }
     }
 }

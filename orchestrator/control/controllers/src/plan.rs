@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use podium_types::{Notice, Step};
+use podium_types::{EventRecord, Step};
 
-use crate::scheduler::extenders::Errands;
+use crate::scheduler::extenders::ExtenderWork;
 
 /// What to do about one key, and when to look again.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -22,21 +22,21 @@ pub struct Plan {
     /// number that changes a thousand times a second is written twice.
     pub may_wait: Option<Duration>,
     /// What extenders are to be asked. Nothing waits for it.
-    pub errands: Option<Box<Errands>>,
+    pub errands: Option<Box<ExtenderWork>>,
 }
 
 /// A notice, and what it depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     /// What to tell.
-    pub notice: Notice,
+    pub notice: EventRecord,
     /// What it tells of; nothing is told if that failed. Without it, it is told at once.
-    pub of: Option<Deed>,
+    pub of: Option<StepRef>,
 }
 
 /// A step of a plan, or one pod of a Bind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Deed {
+pub struct StepRef {
     /// Index of the step.
     pub step: usize,
     /// Of a Bind, the place of the pod in it; otherwise 0.
@@ -101,9 +101,9 @@ impl Plan {
     }
 
     /// Adds a step, and what to tell once it is done.
-    pub fn push_told(&mut self, step: Step, notice: Notice) {
+    pub fn push_told(&mut self, step: Step, notice: EventRecord) {
         let step = self.push(step);
-        self.reports.push(Report { notice, of: Some(Deed { step, place: 0 }) });
+        self.reports.push(Report { notice, of: Some(StepRef { step, place: 0 }) });
     }
 
     /// Looks again after `after` at the latest.

@@ -1,7 +1,7 @@
 //! A pod as controllers see it: what they decide by, read straight from its stored form.
 //!
 //! There are hundreds of thousands of pods, so nothing else of them is kept here: mounts, environment and the rest are the
-//! node's business. What pods of one template have in common ([`Spec`], [`Likeness`], labels, owners) is shared between them. Who
+//! node's business. What pods of one template have in common ([`Spec`], [`PodClass`], labels, owners) is shared between them. Who
 //! needs one more field adds it where it belongs, and to [`decode`].
 
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use crate::object::Metadata;
 use crate::selector::Labels;
 
 mod decode;
-mod rank;
+mod deletion_rank;
 mod spec;
 
+pub use deletion_rank::DeletionRank;
+pub(crate) use deletion_rank::first_to_go;
 pub use podium_pod_lifecycle::{NODE_LOST, NODE_NOT_READY};
-pub use rank::Rank;
-pub(crate) use rank::first_to_go;
-pub use spec::{ClaimUse, Ephemeral, Lasting, Port, Spec, Verbatim};
+pub use spec::{ClaimUse, EphemeralClaim, LongRunningContainer, Port, RawJson, Spec};
 
 /// See the module.
 #[derive(Debug, Clone, PartialEq)]
@@ -37,7 +37,7 @@ pub struct Pod {
     /// Who it is, and whose.
     pub metadata: Arc<Metadata>,
     /// What it is counted and selected by.
-    pub likeness: Arc<Likeness>,
+    pub likeness: Arc<PodClass>,
     /// What placing it depends on.
     pub spec: Arc<Spec>,
     /// The node that it is bound to; empty if it is not.
@@ -47,18 +47,18 @@ pub struct Pod {
     /// Since when it is ready; `None` if it is not.
     pub ready_since: Option<Timestamp>,
     /// Why it is on no node, if the scheduler has said so.
-    pub refusal: Option<Arc<Refusal>>,
+    pub refusal: Option<Arc<Unschedulable>>,
     /// How others reach it.
     pub network: Network,
     /// What speaks for it, and against it.
-    pub record: Record,
+    pub record: PodHistory,
     /// `status.conditions`, in the store's own bytes; seldom looked at.
     conditions: Bytes,
 }
 
 /// What pods are alike in: by it a workload's pods are counted, Services select them, and the scheduler keeps them apart.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Likeness {
+pub struct PodClass {
     /// Their namespace.
     pub namespace: Arc<str>,
     /// The uid of the object that manages them; empty if none does.
@@ -85,7 +85,7 @@ pub enum Phase {
 
 /// The condition `PodScheduled` while it is false.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Refusal {
+pub struct Unschedulable {
     /// `Unschedulable`, `SchedulingGated`.
     pub reason: String,
     /// For people.
@@ -107,7 +107,7 @@ pub struct Network {
 
 /// What speaks for a pod and against it, beyond what its state says.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct PodHistory {
     /// What losing it would cost: the annotation `controller.kubernetes.io/pod-deletion-cost`.
     pub cost: i64,
     /// How often its containers were started again.
@@ -129,7 +129,7 @@ pub struct Exit {
     pub at: Option<Timestamp>,
 }
 
-impl Likeness {
+impl PodClass {
     /// The first, in their order, of those with this namespace and controller.
     #[must_use]
     pub fn first(namespace: &str, controller: &str) -> Self {

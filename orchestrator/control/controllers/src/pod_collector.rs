@@ -10,12 +10,12 @@ use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey};
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, elapsed};
 use crate::storage::is_off;
-use crate::world::{Change, World};
 
 /// A pod may be made for a node that is only about to register. Kubernetes' value.
 const NODE_MAY_COME: Duration = Duration::from_secs(40);
@@ -39,7 +39,7 @@ impl Controller for PodCollector {
         "pod-garbage-collector"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == Node::RESOURCE && is_off(change.after::<Node>().map(|it| &**it)) {
             return world.pods_on(&change.key.name).map(|pod| (*pod.key).clone()).collect();
         }
@@ -54,7 +54,7 @@ impl Controller for PodCollector {
         keys
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         if *key == Self::all() {
             return self.thin_out(world);
         }
@@ -66,7 +66,7 @@ impl Controller for PodCollector {
 }
 
 /// Whether no node answers for a pod that one should answer for, and its removal has not begun.
-fn lost(world: &World, pod: &Pod) -> bool {
+fn lost(world: &Cache, pod: &Pod) -> bool {
     if pod.is_shut_down() {
         return false;
     }
@@ -88,7 +88,7 @@ fn remove_lost(pod: &Pod, now: Now) -> Plan {
 }
 
 impl PodCollector {
-    fn thin_out(&self, world: &World) -> Plan {
+    fn thin_out(&self, world: &Cache) -> Plan {
         let surplus = world.finished_pods().len().saturating_sub(self.finished);
         let oldest = world.finished_pods().take(surplus);
         let pods = oldest.filter_map(|key| world.get::<Pod>(key));

@@ -2,20 +2,22 @@
 //!
 //! Workers read no pod of another node. What their filters need to know of those is written here, from the pods themselves.
 //!
-//! Deliberately elsewhere: what a roster says (`podium_network_policy::roster`).
+//! Deliberately elsewhere: what a roster says (`podium_network_policy::pod_roster`).
 
-use podium_network_policy::roster::{self, Alike, Asked, Listed, PodRoster};
+use podium_network_policy::pod_roster::{
+    self, IdentityGroup, PodRoster, ReferencedFields, RosterPod,
+};
 use podium_network_policy::{NamedPort, Protocol};
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::api::networking::v1::NetworkPolicy;
 use podium_types::{Now, ObjectKey, Propagation, Step};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, Port};
-use crate::world::{Change, World};
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
@@ -26,14 +28,14 @@ impl Controller for RosterController {
         "pod-roster-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let resource = &change.key.resource;
         if *resource == PodRoster::RESOURCE {
             return vec![(*change.key).clone()];
         }
         if *resource == NetworkPolicy::RESOURCE {
             let asked = [change.before::<NetworkPolicy>(), change.after()]
-                .map(|it| Asked::by(it.map(|it| &**it)));
+                .map(|it| ReferencedFields::by(it.map(|it| &**it)));
             let is_first_or_last = world.of(resource).nth(1).is_none();
             if !is_first_or_last && asked[0] == asked[1] {
                 return Vec::new();
@@ -61,7 +63,7 @@ impl Controller for RosterController {
         nodes.into_iter().map(key_of).collect()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let node = world.node(&key.name).filter(|_| has_policies(world));
         let step = match (node.map(|node| identities(world, &key.name, node)), world.object(key)) {
             (None, None) => None,
@@ -88,7 +90,7 @@ fn key_of(node: &str) -> ObjectKey {
     ObjectKey::new(PodRoster::RESOURCE, "", node)
 }
 
-fn has_policies(world: &World) -> bool {
+fn has_policies(world: &Cache) -> bool {
     world.of(&NetworkPolicy::RESOURCE).next().is_some()
 }
 
@@ -103,8 +105,8 @@ fn ranges(node: &Node) -> &[String] {
     spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice())
 }
 
-fn identities(world: &World, name: &str, node: &Node) -> Vec<Alike> {
-    let asked = Asked::by(world.all::<NetworkPolicy>().map(|(_, policy)| &**policy));
+fn identities(world: &Cache, name: &str, node: &Node) -> Vec<IdentityGroup> {
+    let asked = ReferencedFields::by(world.all::<NetworkPolicy>().map(|(_, policy)| &**policy));
     let named = |port: &Port| {
         let (protocol, number) =
             (Protocol::named(&port.protocol)?, u16::try_from(port.number).ok()?);
@@ -114,7 +116,7 @@ fn identities(world: &World, name: &str, node: &Node) -> Vec<Alike> {
         let ports = pod.spec.ports.iter().filter_map(named);
         let addresses = pod.network.addresses.iter().filter_map(|it| it.parse().ok()).collect();
         let identity = asked.identity(&pod.key.namespace, &pod.likeness.labels, ports);
-        (identity, Listed { uid: (*pod.metadata.uid).to_owned(), addresses })
+        (identity, RosterPod { uid: (*pod.metadata.uid).to_owned(), addresses })
     });
-    roster::identities(ranges(node), pods)
+    pod_roster::identities(ranges(node), pods)
 }

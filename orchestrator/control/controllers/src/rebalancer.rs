@@ -8,20 +8,20 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use podium_types::feature_annotations::REBALANCE;
 use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
 use podium_types::k8s::api::core::v1::Node;
-use podium_types::switches::REBALANCE;
 use podium_types::{Now, ObjectKey, Severity, Step};
 
+use crate::cache::{Cache, Change, NodeInfo, PodCounts};
 use crate::controller::Controller;
-use crate::disruption::Allowance;
+use crate::disruption::EvictionBudget;
 use crate::node_lifecycle::condition;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, elapsed};
 use crate::scheduler;
 use crate::workload::annotation;
-use crate::world::{Change, NodeBook, Tally, World};
 
 const COMPONENT: &str = "rebalancer";
 /// A machine that has failed once may again: it has to stay ready for so long first.
@@ -42,17 +42,17 @@ impl Controller for Rebalancer {
         COMPONENT
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         let [before, after] = [change.before::<Node>(), change.after()].map(|it| ready_since(it?));
         let has_come = after.is_some() && after != before;
         has_come.then(|| ObjectKey::new(Node::RESOURCE, "", "")).into_iter().collect()
     }
 
-    fn breadth(&self, world: &World, _: &ObjectKey) -> usize {
+    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().count()
     }
 
-    fn plan(&self, world: &World, _: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, _: &ObjectKey, now: Now) -> Plan {
         let returns = world.all::<Node>().filter_map(|(_, node)| ready_since(node));
         let ages = returns.map(|since| elapsed(since, now)).filter(|age| *age < NOVELTY);
         match ages.max() {
@@ -63,10 +63,10 @@ impl Controller for Rebalancer {
     }
 }
 
-fn look(world: &World, now: Now) -> Plan {
-    let (mut plan, mut allowance) = (Plan::wait(PAUSE), Allowance::default());
+fn look(world: &Cache, now: Now) -> Plan {
+    let (mut plan, mut allowance) = (Plan::wait(PAUSE), EvictionBudget::default());
     let all = world.all::<Deployment>().filter_map(|(_, it)| movable(world, it, now));
-    let crowded: Vec<&Tally> = all.filter(|it| it.nodes().any(|(_, pods)| pods > 1)).collect();
+    let crowded: Vec<&PodCounts> = all.filter(|it| it.nodes().any(|(_, pods)| pods > 1)).collect();
     let turns = crowded.len().div_ceil(AT_ONCE).max(1);
     let turn = now.monotonic.div_duration_f64(PAUSE) as usize % turns;
     for tally in crowded.into_iter().skip(turn * AT_ONCE).take(AT_ONCE) {
@@ -85,7 +85,7 @@ fn look(world: &World, now: Now) -> Plan {
 }
 
 /// The pods of a Deployment that is at rest and may be moved.
-fn movable<'a>(world: &'a World, deployment: &'a Deployment, now: Now) -> Option<&'a Tally> {
+fn movable<'a>(world: &'a Cache, deployment: &'a Deployment, now: Now) -> Option<&'a PodCounts> {
     let (metadata, spec) = (&deployment.metadata, &deployment.spec);
     let pod = spec.template.spec.as_ref().filter(|pod| pod.node_name.is_none())?;
     let mut volumes = pod.volumes.iter().flatten();
@@ -108,7 +108,11 @@ fn movable<'a>(world: &'a World, deployment: &'a Deployment, now: Now) -> Option
 }
 
 /// The oldest pod of the node with the most, if it should go; and where to.
-fn better_off<'a>(world: &'a World, tally: &'a Tally, now: Now) -> Option<(&'a Pod, &'a NodeBook)> {
+fn better_off<'a>(
+    world: &'a Cache,
+    tally: &'a PodCounts,
+    now: Now,
+) -> Option<(&'a Pod, &'a NodeInfo)> {
     let counts = || tally.nodes().map(|(id, pods)| (pods, Reverse(&world.nodes().book(id).name)));
     let (most, Reverse(from)) = counts().max()?;
     let there = tally.pods().filter(|pod| pod.active() && pod.node == *from);

@@ -6,20 +6,20 @@
 
 use std::collections::BTreeMap;
 
+use podium_types::feature_annotations::ROLL_ON_CHANGE;
 use podium_types::k8s::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use podium_types::k8s::api::core::v1::PodTemplateSpec;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kind::resources;
 use podium_types::names::derived;
-use podium_types::switches::ROLL_ON_CHANGE;
 use podium_types::{Now, ObjectKey, References, Severity, Step};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
-use crate::object::{Object, View};
+use crate::object::{Object, TypedView};
 use crate::plan::Plan;
 use crate::workload::annotation;
-use crate::world::{Change, World};
 
 const COMPONENT: &str = "reloader";
 /// On the workload: the fingerprints, as JSON.
@@ -36,7 +36,7 @@ impl Controller for Reloader {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let key = |object: &Object| asking(object).map(|_| (*object.key).clone());
         if !References::may_include(&change.key.resource) {
             return change.after.iter().filter_map(key).collect();
@@ -46,7 +46,7 @@ impl Controller for Reloader {
         all.chain(world.rolling::<DaemonSet>(here)).filter_map(key).collect()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         world.object(key).and_then(|object| plan(world, object)).unwrap_or_default()
     }
 }
@@ -54,16 +54,16 @@ impl Controller for Reloader {
 /// The metadata and the template of a workload that asks for this.
 pub(crate) fn asking(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec)> {
     let (metadata, template) = match &object.view {
-        View::Deployment(it) => (&it.metadata, &it.spec.template),
-        View::StatefulSet(it) => (&it.metadata, &it.spec.template),
-        View::DaemonSet(it) => (&it.metadata, &it.spec.template),
+        TypedView::Deployment(it) => (&it.metadata, &it.spec.template),
+        TypedView::StatefulSet(it) => (&it.metadata, &it.spec.template),
+        TypedView::DaemonSet(it) => (&it.metadata, &it.spec.template),
         _ => return None,
     };
     let asks = annotation(metadata, ROLL_ON_CHANGE) == Some("true") && !object.terminating();
     asks.then_some((metadata, template))
 }
 
-fn plan(world: &World, workload: &Object) -> Option<Plan> {
+fn plan(world: &Cache, workload: &Object) -> Option<Plan> {
     let (metadata, template) = asking(workload)?;
     let seen = annotation(metadata, SEEN).and_then(|text| serde_json::from_str(text).ok());
     let seen: BTreeMap<String, String> = seen.unwrap_or_default();

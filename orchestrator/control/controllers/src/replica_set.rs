@@ -2,7 +2,7 @@
 //!
 //! Finished and terminating pods do not count, so a replacement is made as soon as a pod is deleted. Pods are created under
 //! names that are a function of the ReplicaSet's uid and revision and of the pods it has: the same shortage gives the same
-//! names. Which pods go first when there are too many is in [`crate::pod::Rank`].
+//! names. Which pods go first when there are too many is in [`crate::pod::DeletionRank`].
 //!
 //! A plan costs what there is to do, however many pods there are: the world keeps count of them.
 //!
@@ -15,18 +15,18 @@ use podium_types::k8s::api::apps::v1::{
     Deployment, ReplicaSet, ReplicaSetCondition, ReplicaSetStatus,
 };
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
-use podium_types::{Notice, Now, ObjectKey, Step};
+use podium_types::{EventRecord, Now, ObjectKey, Step};
 
+use crate::cache::{Cache, Change, PodCounts};
 use crate::controller::Controller;
 use crate::object::{Object, ReplicationController, Typed};
 use crate::plan::{Plan, Verb};
-use crate::pod::{Likeness, Pod, first_to_go};
+use crate::pod::{Pod, PodClass, first_to_go};
 use crate::selector;
 use crate::workload::counts::{Counts, number};
 use crate::workload::ownership::{OwnedPods, Owner, concerned};
 use crate::workload::pods::{BURST, Workload, burst_of};
 use crate::workload::status;
-use crate::world::{Change, Tally, World};
 
 /// The condition of a set whose pods the API does not take.
 const FAILURE: &str = "ReplicaFailure";
@@ -41,19 +41,19 @@ impl Controller for ReplicaSetController {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut keys = concerned::<ReplicaSet>(world, change);
         keys.extend(concerned::<ReplicationController>(world, change));
         keys
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some(object) = world.object(key) else { return Plan::nothing() };
         object.view.replica_set().map(|set| plan(world, object, set, now)).unwrap_or_default()
     }
 
     /// A Deployment and its ReplicaSets share its surge.
-    fn family(&self, world: &World, key: &ObjectKey) -> ObjectKey {
+    fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
         match world.object(key).and_then(|object| object.metadata.controller()) {
             Some(owner) if owner.kind == "Deployment" => {
                 ObjectKey::new(Deployment::RESOURCE, key.namespace.clone(), owner.name.clone())
@@ -62,11 +62,17 @@ impl Controller for ReplicaSetController {
         }
     }
 
-    fn refused(&self, world: &World, key: &ObjectKey, verb: Verb, message: &str) -> Option<Notice> {
+    fn refused(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        verb: Verb,
+        message: &str,
+    ) -> Option<EventRecord> {
         workload(world.object(key)?).refused(verb, message)
     }
 
-    fn hindered(&self, world: &World, refusal: &Notice, now: Now) -> Option<Step> {
+    fn hindered(&self, world: &Cache, refusal: &EventRecord, now: Now) -> Option<Step> {
         let object = world.object(&refusal.regarding.key)?;
         let before = object.view.replica_set()?.status.clone().unwrap_or_default();
         let mut after = before.clone();
@@ -91,9 +97,9 @@ fn workload(object: &Object) -> Workload<'_> {
     Workload { object, component: COMPONENT }
 }
 
-type Tallies<'a> = [(&'a Arc<Likeness>, Cow<'a, Tally>)];
+type PodGroups<'a> = [(&'a Arc<PodClass>, Cow<'a, PodCounts>)];
 
-fn plan(world: &World, object: &Object, set: &ReplicaSet, now: Now) -> Plan {
+fn plan(world: &Cache, object: &Object, set: &ReplicaSet, now: Now) -> Plan {
     if selector::is_empty(&set.spec.selector) {
         return Plan::nothing();
     }
@@ -107,7 +113,13 @@ fn plan(world: &World, object: &Object, set: &ReplicaSet, now: Now) -> Plan {
     plan
 }
 
-fn scale(world: &World, object: &Object, set: &ReplicaSet, tallies: &Tallies<'_>, plan: &mut Plan) {
+fn scale(
+    world: &Cache,
+    object: &Object,
+    set: &ReplicaSet,
+    tallies: &PodGroups<'_>,
+    plan: &mut Plan,
+) {
     let wanted = usize::try_from(set.spec.replicas.unwrap_or(1)).unwrap_or_default();
     let active: usize = tallies.iter().map(|(_, tally)| tally.active).sum();
     let workload = workload(object);
@@ -131,7 +143,7 @@ fn scale(world: &World, object: &Object, set: &ReplicaSet, tallies: &Tallies<'_>
 }
 
 /// How many active pods of the same workload (all ReplicaSets of the owner of this one, or this one alone) each node has.
-fn crowds(world: &World, set: &Object) -> Vec<usize> {
+fn crowds(world: &Cache, set: &Object) -> Vec<usize> {
     let owner = set.metadata.controller().map(|owner| &owner.uid);
     let siblings = owner.into_iter().flat_map(|uid| world.dependents(uid));
     let siblings = siblings.filter(|object| ReplicaSet::of(&object.view).is_some());
@@ -145,7 +157,7 @@ fn crowds(world: &World, set: &Object) -> Vec<usize> {
     crowds
 }
 
-fn report(object: &Object, set: &ReplicaSet, tallies: &Tallies<'_>, now: Now, plan: &mut Plan) {
+fn report(object: &Object, set: &ReplicaSet, tallies: &PodGroups<'_>, now: Now, plan: &mut Plan) {
     let all = tallies.iter().map(|(_, tally)| &**tally);
     let counts = Counts::of(all, set.spec.min_ready_seconds, now);
     if let Some(next) = counts.next {

@@ -8,10 +8,10 @@ use podium_types::kinds::rbac::cluster_role::gather;
 use podium_types::{Now, ObjectKey};
 use serde_json::json;
 
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
-use crate::world::{Change, World};
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
@@ -22,7 +22,7 @@ impl Controller for RoleAggregation {
         "clusterrole-aggregation-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource != ClusterRole::RESOURCE {
             return Vec::new();
         }
@@ -32,7 +32,7 @@ impl Controller for RoleAggregation {
         all.map(|(key, _)| (**key).clone()).collect()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let (Some(object), Some(role)) = (world.object(key), world.get::<ClusterRole>(key)) else {
             return Plan::nothing();
         };

@@ -25,29 +25,29 @@ use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey};
 
+use crate::cache::{Cache, Change, NodeInfo};
 use crate::controller::Controller;
 use crate::plan::Plan;
 use crate::pod::Pod;
-use crate::world::{Change, NodeBook, World};
 
 mod candidates;
-mod company;
+mod cycle;
 pub mod extenders;
+mod fair_share;
 pub mod filter;
-mod group;
-mod pass;
+mod inter_pod_affinity;
+pub mod node_affinity;
+mod node_ranking;
+mod node_sampling;
+mod pod_group;
 mod preemption;
 mod profile;
-mod sample;
 mod score;
-pub mod selector;
-mod shares;
-mod shortlist;
-mod spread;
 #[cfg(test)]
 mod tests;
-mod verdict;
-mod volumes;
+mod topology_spread;
+mod unschedulable;
+mod volume_binding;
 
 /// Its name; pods that ask for none are its business too.
 pub const NAME: &str = "default-scheduler";
@@ -72,7 +72,7 @@ impl Controller for Scheduler {
         NAME
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let matters = if change.key.resource == resources::PODS {
             pod_changed(change)
         } else if change.key.resource == resources::NODES {
@@ -86,7 +86,7 @@ impl Controller for Scheduler {
             .contains(&change.key.resource)
         };
         let pending =
-            (matters && world.waiting().next().is_some()) || volumes::matters(world, change);
+            (matters && world.waiting().next().is_some()) || volume_binding::matters(world, change);
         // The pod of a case may be gone.
         let is_case = !world.cases.0.is_empty()
             && change.sides().any(|it| world.cases.0.contains_key(it.uid()));
@@ -97,22 +97,22 @@ impl Controller for Scheduler {
         vec![Self::key()]
     }
 
-    fn plan(&self, world: &World, _: &ObjectKey, now: Now) -> Plan {
-        pass::plan(world, now)
+    fn plan(&self, world: &Cache, _: &ObjectKey, now: Now) -> Plan {
+        cycle::plan(world, now)
     }
 }
 
 /// The node that one more pod like this would get, if it would be spread and that can be told without asking anybody.
-pub(crate) fn next_node<'a>(world: &'a World, pod: &'a Pod) -> Option<&'a NodeBook> {
+pub(crate) fn next_node<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a NodeInfo> {
     profile::Profile::of(world, &pod.spec)
         .filter(|it| !it.packs && it.lane(&pod.spec).is_none())?;
     let candidates = candidates::Candidates::new(world);
-    let node = group::Group::new(&candidates, &pod.likeness, &pod.spec).scan(&candidates)?;
+    let node = pod_group::PodGroup::new(&candidates, &pod.likeness, &pod.spec).scan(&candidates)?;
     Some(candidates.nodes[node].book)
 }
 
 /// How many pods of our schedulers are on no node: those that may be tried, that have gates, and that fit nowhere.
-pub(crate) fn pending(world: &World) -> [usize; 3] {
+pub(crate) fn pending(world: &Cache) -> [usize; 3] {
     let mut queues = [0; 3];
     for (name, queue, pods) in world.waiting_counts() {
         if profile::Profile::named(world, name).is_some() {
@@ -123,9 +123,9 @@ pub(crate) fn pending(world: &World) -> [usize; 3] {
 }
 
 /// The nodes, by name, on which a pod would fit if each had a copy in sync of all its replicated volumes.
-pub(crate) fn nodes_but_for_copies<'a>(world: &'a World, pod: &'a Pod) -> Vec<&'a NodeBook> {
+pub(crate) fn nodes_but_for_copies<'a>(world: &'a Cache, pod: &'a Pod) -> Vec<&'a NodeInfo> {
     let candidates = candidates::Candidates::new(world);
-    let mut group = group::Group::new(&candidates, &pod.likeness, &pod.spec);
+    let mut group = pod_group::PodGroup::new(&candidates, &pod.likeness, &pod.spec);
     group.volumes.overlook_copies();
     let fitting = (0..candidates.nodes.len()).filter(|it| group.score(&candidates, *it).is_some());
     fitting.map(|node| candidates.nodes[node].book).collect()

@@ -16,25 +16,25 @@ use podium_types::kinds::networking::service_cidr::FINALIZER;
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::{Value, json};
 
-use crate::collector::remove_finalizer;
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
+use crate::garbage_collector::remove_finalizer;
 use crate::ip_address::addresses;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::world::{Change, World};
 
 const READY: &str = "Ready";
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct RangeController;
+pub struct ServiceCidrController;
 
-impl Controller for RangeController {
+impl Controller for ServiceCidrController {
     fn name(&self) -> &'static str {
         "service-cidr-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let is_range = change.key.resource == ServiceCIDR::RESOURCE;
         let frees = change.before::<Service>().is_some_and(|before| {
             change.after::<Service>().is_none_or(|after| addresses(before) != addresses(after))
@@ -50,7 +50,7 @@ impl Controller for RangeController {
         keys
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let (Some(object), Some(range)) = (world.object(key), world.get::<ServiceCIDR>(key)) else {
             return Plan::nothing();
         };
@@ -75,7 +75,7 @@ impl Controller for RangeController {
     }
 }
 
-fn all(world: &World) -> impl Iterator<Item = (&Object, &ServiceCIDR)> {
+fn all(world: &Cache) -> impl Iterator<Item = (&Object, &ServiceCIDR)> {
     let ranges = world.in_namespace::<ServiceCIDR>("");
     ranges.filter_map(|object| Some((object, &**ServiceCIDR::of(&object.view)?)))
 }
@@ -86,7 +86,7 @@ fn cidrs(range: &ServiceCIDR) -> impl Iterator<Item = Cidr> {
 }
 
 /// A Service whose address is in this range, and in no other that stays.
-fn user<'a>(world: &'a World, object: &Object, range: &ServiceCIDR) -> Option<&'a ObjectKey> {
+fn user<'a>(world: &'a Cache, object: &Object, range: &ServiceCIDR) -> Option<&'a ObjectKey> {
     let own: Vec<Cidr> = cidrs(range).collect();
     let others = all(world).filter(|(other, _)| other.key != object.key && !other.terminating());
     let others: Vec<Cidr> = others.flat_map(|(_, other)| cidrs(other)).collect();

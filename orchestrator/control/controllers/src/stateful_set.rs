@@ -17,24 +17,24 @@ use std::ops::Range;
 
 use podium_types::k8s::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus};
 use podium_types::kinds::apps::stateful_set::{POD_INDEX, POD_NAME};
-use podium_types::{Notice, Now, ObjectKey};
+use podium_types::{EventRecord, Now, ObjectKey};
 use serde_json::json;
 
-use crate::bugs::{self, Bug};
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Object;
 use crate::plan::{Plan, Verb};
+use crate::planted_bugs::{self, Bug};
 use crate::pod::{Phase, Pod};
 use crate::workload::counts::{available, nonzero, number, share, size};
 use crate::workload::history::{History, REVISION, Revision};
 use crate::workload::ownership::{Owner, concerned};
 use crate::workload::pods::{BURST, Workload, burst_of};
 use crate::workload::status;
-use crate::world::{Change, World};
 
-mod claims;
+mod pvcs;
 
-use claims::Claims;
+use pvcs::Claims;
 
 const COMPONENT: &str = "statefulset-controller";
 
@@ -47,29 +47,35 @@ impl Controller for StatefulSetController {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut keys = concerned::<StatefulSet>(world, change);
-        keys.extend(claims::concerned(world, change));
+        keys.extend(pvcs::concerned(world, change));
         keys
     }
 
-    fn breadth(&self, world: &World, key: &ObjectKey) -> usize {
+    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
         world.object(key).map_or(0, |object| world.dependents_count(object.uid()))
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let found = world.whole::<StatefulSet>(key).filter(|(object, _)| !object.terminating());
         let Some((object, set)) = found else { return Plan::nothing() };
         plan(world, object, set, now).unwrap_or_else(|first| first)
     }
 
-    fn refused(&self, world: &World, key: &ObjectKey, verb: Verb, message: &str) -> Option<Notice> {
+    fn refused(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        verb: Verb,
+        message: &str,
+    ) -> Option<EventRecord> {
         Workload { object: world.object(key)?, component: COMPONENT }.refused(verb, message)
     }
 }
 
 /// A set as one plan finds it.
-struct Roll<'a> {
+struct StatefulSetSync<'a> {
     workload: Workload<'a>,
     spec: &'a StatefulSetSpec,
     claims: Claims<'a>,
@@ -95,7 +101,7 @@ impl Member<'_> {
 }
 
 /// The error is what has to be done before.
-fn plan(world: &World, object: &Object, set: &StatefulSet, now: Now) -> Result<Plan, Plan> {
+fn plan(world: &Cache, object: &Object, set: &StatefulSet, now: Now) -> Result<Plan, Plan> {
     let (spec, before) = (&set.spec, set.status.clone().unwrap_or_default());
     let owner = Owner { object, selector: &spec.selector };
     let history = History::of(world, &owner, &set.metadata, &spec.template)?;
@@ -108,7 +114,7 @@ fn plan(world: &World, object: &Object, set: &StatefulSet, now: Now) -> Result<P
     let first = size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
     let settled = before.current_revision.as_ref().and_then(|name| history.named(name));
     let workload = Workload { object, component: COMPONENT };
-    let roll = Roll {
+    let roll = StatefulSetSync {
         workload,
         spec,
         claims: Claims::new(world, workload, spec),
@@ -139,7 +145,7 @@ fn ordinal(set: &Object, pod: &Pod) -> Option<usize> {
     text.parse().ok().filter(|ordinal: &usize| ordinal.to_string() == text)
 }
 
-impl Roll<'_> {
+impl StatefulSetSync<'_> {
     /// Gives every ordinal a pod that can serve. Says whether what comes after this may be done.
     fn fill(&self, now: Now, plan: &mut Plan) -> bool {
         let burst = burst_of(self.settled.data()).min(burst_of(self.latest.data()));
@@ -151,8 +157,9 @@ impl Roll<'_> {
                     self.workload.clear_away(pod, now, plan);
                 }
                 Some(Member { pod, .. }) if pod.terminating() => {
-                    plan.steps
-                        .extend(bugs::active(Bug::ReuseNameOfEndingPod).then(|| pod.remove()));
+                    plan.steps.extend(
+                        planted_bugs::active(Bug::ReuseNameOfEndingPod).then(|| pod.remove()),
+                    );
                 }
                 Some(member) => {
                     // A claim may have gone before its pod had a node.

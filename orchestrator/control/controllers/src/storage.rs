@@ -22,27 +22,27 @@ use podium_types::kind::resources;
 use podium_types::storage::OUT_OF_SERVICE;
 use podium_types::{ObjectKey, Severity};
 
+use crate::cache::Cache;
 use crate::node_lifecycle::taint;
 use crate::plan::{Plan, Report};
 use crate::pod::Pod;
 use crate::scheduler::filter;
-use crate::world::World;
 
-mod attaching;
+mod attach_detach;
 mod binding;
 mod ephemeral;
-mod links;
+mod index_keys;
 mod protection;
-mod reclaiming;
+mod reclaim;
 mod views;
 
-pub use attaching::Attacher;
+pub use attach_detach::AttachDetachController;
 pub use binding::Binder;
 pub use ephemeral::EphemeralClaims;
 pub(crate) use ephemeral::claim_from;
-pub(crate) use links::{Link, links};
+pub(crate) use index_keys::{IndexKey, links};
 pub use protection::Protection;
-pub use reclaiming::Reclaimer;
+pub use reclaim::Reclaimer;
 pub(crate) use views::read;
 pub use views::{Attachment, Capacity, Claim, Class, Driver, NodeDrivers, Volume};
 
@@ -52,7 +52,7 @@ pub(crate) fn claim_key(namespace: &str, name: &str) -> ObjectKey {
 }
 
 /// The claims of a pod that are there and that it may use.
-pub(crate) fn claims_of<'a>(world: &'a World, pod: &'a Pod) -> impl Iterator<Item = &'a Claim> {
+pub(crate) fn claims_of<'a>(world: &'a Cache, pod: &'a Pod) -> impl Iterator<Item = &'a Claim> {
     pod.spec.claims.iter().filter_map(move |wanted| {
         let claim: &Claim = world.named::<Claim>(&pod.key.namespace, &wanted.name)?;
         claim.serves(wanted).then_some(claim)
@@ -60,11 +60,11 @@ pub(crate) fn claims_of<'a>(world: &'a World, pod: &'a Pod) -> impl Iterator<Ite
 }
 
 /// The pods on nodes that have a claim, until their nodes have said that they have ended.
-pub(crate) fn users<'a>(world: &'a World, claim: &'a Claim) -> impl Iterator<Item = &'a Pod> {
+pub(crate) fn users<'a>(world: &'a Cache, claim: &'a Claim) -> impl Iterator<Item = &'a Pod> {
     let has_it = move |pod: &&Pod| {
         pod.spec.claims.iter().any(|it| it.name == claim.head.key.name && claim.serves(it))
     };
-    let naming = world.linked::<Pod>(&Link::Uses((*claim.head.key).clone()));
+    let naming = world.linked::<Pod>(&IndexKey::Uses((*claim.head.key).clone()));
     naming.filter(|pod| pod.bound() && !pod.is_shut_down()).filter(has_it)
 }
 
@@ -82,10 +82,15 @@ pub(crate) fn listed(node: &Node) -> impl Iterator<Item = &str> {
 }
 
 /// Something to tell about an object: how bad, the reason, and the message.
-type Word = (Severity, &'static str, String);
+type EventMessage = (Severity, &'static str, String);
 
 /// Tells why something waits, unless an Event says so already.
-pub(crate) fn tell(world: &World, about: &ObjectKey, component: &'static str, word: Word) -> Plan {
+pub(crate) fn tell(
+    world: &Cache,
+    about: &ObjectKey,
+    component: &'static str,
+    word: EventMessage,
+) -> Plan {
     let notice = world.object(about).map(|it| it.notice(component, word.0, word.1, word.2));
     let news = notice.filter(|notice| world.object(&notice.key()).is_none());
     let reports = news.map(|notice| Report { notice, of: None }).into_iter().collect();

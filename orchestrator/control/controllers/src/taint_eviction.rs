@@ -1,6 +1,6 @@
 //! Eviction by taints: pods leave a node whose `NoExecute` taints they do not tolerate, or no longer tolerate.
 //!
-//! A pod with no toleration for the `unreachable` taint is evicted after the cluster's [eviction delay](crate::health::eviction_delay),
+//! A pod with no toleration for the `unreachable` taint is evicted after the cluster's [eviction delay](crate::node_health::eviction_delay),
 //! which takes the place of Kubernetes' default toleration. The old pod stays, terminating,
 //! until its node confirms that it has ended or the Node is removed: nobody else can know.
 //!
@@ -16,6 +16,7 @@ use std::time::Duration;
 use podium_types::k8s::api::core::v1::{Node, Taint, Toleration};
 use podium_types::{Now, ObjectKey, Severity};
 
+use crate::cache::{Cache, Change};
 use crate::cluster_upgrade::is_being_upgraded;
 use crate::controller::Controller;
 use crate::node_lifecycle::taint;
@@ -23,7 +24,6 @@ use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, elapsed};
 use crate::scheduler::filter::covers;
-use crate::world::{Change, World};
 
 const COMPONENT: &str = "taint-eviction-controller";
 
@@ -36,7 +36,7 @@ impl Controller for TaintEviction {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let expels = |node: &Node| taint::no_execute(node).next().is_some();
         if let Some(node) = change.after::<Node>() {
             return expels(node).then(|| (*change.key).clone()).into_iter().collect();
@@ -57,7 +57,7 @@ impl Controller for TaintEviction {
         true
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
         let Some(node) = world.get::<Node>(key) else { return plan };
         let taints: Vec<&Taint> = taint::no_execute(node).collect();
@@ -80,7 +80,7 @@ impl Controller for TaintEviction {
 }
 
 /// For how long a node has had a taint.
-fn since(world: &World, node: &str, taint: &Taint, now: Now) -> Duration {
+fn since(world: &Cache, node: &str, taint: &Taint, now: Now) -> Duration {
     match world.judgement(node) {
         Some(judgement) => {
             let at = judgement.tainted.get(&taint.key).copied();
@@ -119,7 +119,7 @@ fn seconds(toleration: &Toleration) -> Option<Duration> {
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or_default()))
 }
 
-fn evict(world: &World, pod: &Pod, now: Now, plan: &mut Plan) {
+fn evict(world: &Cache, pod: &Pod, now: Now, plan: &mut Plan) {
     let Some(object) = world.object(&pod.key) else { return };
     let why = "Taint manager: deleting due to NoExecute taint";
     plan.steps.extend(pod.excuse("DeletionByTaintManager", why, now));

@@ -17,10 +17,10 @@
 //! - Who may vote stands in the Machine's `spec.voting`, which no node writes. A voter about which nothing is said stays one.
 //! - A change must let more machines die than before, or at least one. So a voter that has to leave stays until there is somebody for
 //!   its seat; only one that is expelled does not.
-//! - A voter that is away for [`Patience::away`] has lost its seat, if there is somebody for it; one that is cordoned, for
-//!   [`Patience::maintenance`]. Who comes back finds the seat taken: nobody who sits well gets up for another.
+//! - A voter that is away for [`VoterTimeouts::away`] has lost its seat, if there is somebody for it; one that is cordoned, for
+//!   [`VoterTimeouts::maintenance`]. Who comes back finds the seat taken: nobody who sits well gets up for another.
 //! - Voters are spread over zones, as far as that is possible: when a seat is given, and when all has been well for
-//!   [`Patience::steady`].
+//!   [`VoterTimeouts::steady`].
 //! - A machine whose disk is failing is as one that shall not vote, and lets another lead at once.
 //! - A leader does not take its own vote: another leads first.
 //!
@@ -29,17 +29,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use podium_types::Voting;
+use podium_types::VoterEligibility;
 
-mod choice;
-mod contender;
+mod candidate;
+mod selection;
 #[cfg(test)]
 mod tests;
 
-pub use contender::{Contender, contenders, corrections};
+pub use candidate::{VoterCandidate, contenders, corrections};
 
-use crate::bugs::{self, Bug};
-use choice::{Hall, Person};
+use crate::planted_bugs::{self, Bug};
+use selection::{Participant, Selection};
 
 /// A member of the store, as its leader knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub enum Change {
 
 /// How long the cluster waits for machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Patience {
+pub struct VoterTimeouts {
     /// A voter that was away for so long has lost its seat. Servers take up to five minutes to boot, and those with much memory more;
     /// while one is away, three voters bear no death.
     pub away: Duration,
@@ -110,7 +110,7 @@ pub struct Patience {
     pub entering: Duration,
 }
 
-impl Default for Patience {
+impl Default for VoterTimeouts {
     fn default() -> Self {
         Self {
             away: Duration::from_secs(600),
@@ -126,31 +126,31 @@ const MOST: usize = 5;
 
 /// What the leader of one term knows of the attendance of machines, and decides by.
 #[derive(Debug, Clone)]
-pub struct Council {
-    patience: Patience,
+pub struct VoterSelector {
+    patience: VoterTimeouts,
     /// No voter loses its seat sooner than its pods.
     eviction_delay: Duration,
     /// The most voters.
     most: usize,
     /// By identity key.
-    attendance: BTreeMap<String, Attendance>,
+    attendance: BTreeMap<String, Presence>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Attendance {
+struct Presence {
     here: bool,
     since: Duration,
 }
 
-impl Council {
+impl VoterSelector {
     /// One that has seen nobody. `most`: there shall not be more voters; the usual number if nothing is said.
     #[must_use]
-    pub fn new(patience: Patience, most: Option<usize>) -> Self {
+    pub fn new(patience: VoterTimeouts, most: Option<usize>) -> Self {
         let most = most.unwrap_or(MOST).max(1);
         Self { patience, eviction_delay: Duration::ZERO, most, attendance: BTreeMap::new() }
     }
 
-    /// Sets the cluster's [eviction delay](crate::health::eviction_delay), the lower bound of [`Patience::away`].
+    /// Sets the cluster's [eviction delay](crate::node_health::eviction_delay), the lower bound of [`VoterTimeouts::away`].
     pub fn set_eviction_delay(&mut self, delay: Duration) {
         self.eviction_delay = delay;
     }
@@ -159,7 +159,7 @@ impl Council {
     pub fn look(
         &mut self,
         members: &Members,
-        machines: &[Contender],
+        machines: &[VoterCandidate],
         now: Duration,
     ) -> Option<Change> {
         let people = self.people(members, machines, now);
@@ -167,19 +167,28 @@ impl Council {
             return Some(Change::Settle);
         }
         let away = self.patience.away.max(self.eviction_delay);
-        Hall { people: &people, most: self.most, patience: Patience { away, ..self.patience } }
-            .next()
+        Selection {
+            people: &people,
+            most: self.most,
+            patience: VoterTimeouts { away, ..self.patience },
+        }
+        .next()
     }
 
     /// Everybody who is a member or a machine, with how long they have been here or away.
-    fn people(&mut self, members: &Members, machines: &[Contender], now: Duration) -> Vec<Person> {
-        let mut people: Vec<Person> = machines.iter().map(Person::of).collect();
+    fn people(
+        &mut self,
+        members: &Members,
+        machines: &[VoterCandidate],
+        now: Duration,
+    ) -> Vec<Participant> {
+        let mut people: Vec<Participant> = machines.iter().map(Participant::of).collect();
         for (id, member) in &members.all {
             let known = people.iter_mut().find(|it| it.key == member.key);
             let person = match known {
                 Some(person) => person,
                 None => {
-                    people.push(Person::stranger(member));
+                    people.push(Participant::stranger(member));
                     let Some(person) = people.last_mut() else { continue };
                     person
                 }
@@ -193,14 +202,16 @@ impl Council {
         for person in &mut people {
             let here = if person.member.is_some() { person.follows } else { person.fit };
             let known = before.get(&person.key).copied().filter(|known| known.here == here);
-            let attendance = known.unwrap_or(Attendance { here, since: now });
+            let attendance = known.unwrap_or(Presence { here, since: now });
             person.span = now.saturating_sub(attendance.since);
             self.attendance.insert(person.key.clone(), attendance);
         }
-        if bugs::active(Bug::LetAnybodyVote) {
-            let may = |it: &Voting| !matches!(it, Voting::Denied | Voting::Expelled);
+        if planted_bugs::active(Bug::LetAnybodyVote) {
+            let may = |it: &VoterEligibility| {
+                !matches!(it, VoterEligibility::Denied | VoterEligibility::Expelled)
+            };
             for person in &mut people {
-                person.voting = person.voting.filter(may).or(Some(Voting::Allowed));
+                person.voting = person.voting.filter(may).or(Some(VoterEligibility::Allowed));
             }
         }
         people

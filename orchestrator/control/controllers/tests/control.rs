@@ -3,38 +3,38 @@
 mod control {
     mod addresses;
     mod autoscaling;
-    mod balancers;
-    mod claims;
-    mod collection;
-    mod company;
+    mod crds;
     mod cron_jobs;
-    mod custom_kinds;
     mod daemon_sets;
-    mod disks;
     mod disruption;
     mod endpoints;
-    mod flows;
+    mod fair_share;
+    mod flow_schemas;
+    mod garbage_collection;
+    mod inter_pod_affinity;
     mod jobs;
     mod leader;
-    mod lifecycle;
-    mod mending;
+    mod load_balancers;
     mod namespaces;
+    mod node_lifecycle;
     #[cfg(feature = "planted-bugs")]
     mod planted;
+    mod pod_rosters;
     mod preemption;
-    mod profiles;
+    mod pvcs;
     mod random;
     mod replicas;
-    mod replicated;
+    mod replicated_volumes;
     mod resizes;
     mod roles;
     mod rollout;
-    mod rosters;
+    mod scheduler_profiles;
     mod scheduling;
-    mod sharing;
+    mod self_healing;
     mod snapshots;
     mod stateful_sets;
     mod upgrade;
+    mod volume_drivers;
     mod volumes;
 }
 
@@ -42,13 +42,13 @@ mod control {
 #[allow(unreachable_pub, reason = "nothing is reached from outside of a test")]
 mod support {
     pub mod api;
-    pub mod checks;
     pub mod cluster;
-    pub mod mirrors;
+    pub mod environment;
+    pub mod invariants;
     pub mod nodes;
     pub mod objects;
     pub mod pods;
-    pub mod seams;
+    pub mod replicated_volumes;
     pub mod storage;
     pub mod user;
 }

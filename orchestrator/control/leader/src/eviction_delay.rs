@@ -1,6 +1,6 @@
 //! Publication of the cluster's eviction delay as an annotation of `kube-system`, which every node reads.
 
-use podium_api::{Pipeline, Status, User, calls};
+use podium_api::{Pipeline, Status, User, step_executor};
 use podium_controllers::Settings;
 use podium_types::kinds::core::namespace::NODE_EVICTION_SECONDS;
 use podium_types::namespace::SYSTEM;
@@ -25,7 +25,7 @@ pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<
         (Some(_), Some(_)) => Step::Patch { key, subresource: None, patch: object },
         (Some(_), None) => return Ok(()),
     };
-    match calls::make(&pipeline.unhindered(), &User::system("bootstrap"), step).await {
+    match step_executor::make(&pipeline.unhindered(), &User::system("bootstrap"), step).await {
         // A rejection would repeat, and must not keep the controllers from starting.
         Err(status) if matches!(status.code, 403 | 422) => {
             tracing::error!("cannot apply cluster.nodeEvictionSeconds: {}", status.message);

@@ -6,10 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use podium_api::callbacks::{Callee, Patience, Place};
 use podium_api::pipeline::ReadOptions;
+use podium_api::webhook_client::{CallLimits, ServerLocation, WebhookTarget};
 use podium_api::{Pipeline, User};
-use podium_controllers::scheduler::extenders::{Advice, Answer, Outcome, Question, Task};
+use podium_controllers::scheduler::extenders::{
+    ExtenderRequest, ExtenderResponse, ExtenderScores, ExtenderVerb, Outcome,
+};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::scheduler_profile::Extender;
@@ -27,7 +29,7 @@ const MOST_LETTERS: usize = 200;
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Filtered {
+struct FilterResult {
     #[serde(alias = "nodes")]
     nodes: Option<Nodes>,
     #[serde(alias = "nodenames", alias = "nodeNames")]
@@ -47,17 +49,17 @@ struct Nodes {
 
 #[derive(Deserialize)]
 struct Node {
-    metadata: Named,
+    metadata: NodeMetadata,
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct NodeMetadata {
     name: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Points {
+struct HostPriority {
     #[serde(alias = "host")]
     host: String,
     #[serde(alias = "score", default)]
@@ -65,20 +67,22 @@ struct Points {
 }
 
 #[derive(Deserialize)]
-struct Bound {
+struct BindingResult {
     #[serde(rename = "Error", alias = "error")]
     error: Option<String>,
 }
 
 /// Ends within the time-outs of the extenders.
-pub(crate) async fn ask(pipeline: Pipeline, question: Question) -> Answer {
-    let asking = Asking { pipeline: &pipeline, pod: &question.pod };
+pub(crate) async fn ask(pipeline: Pipeline, question: ExtenderRequest) -> ExtenderResponse {
+    let asking = ExtenderClient { pipeline: &pipeline, pod: &question.pod };
     let outcome = match &question.task {
-        Task::Advise { extenders, nodes } => asking.advise(extenders, nodes).await,
-        Task::Bind { extender, node } => match asking.bind(extender, &question.uid, node).await {
-            Ok(()) => Outcome::Bound,
-            Err(why) => failure(extender, "bind", &why).unwrap_or(Outcome::Ignored),
-        },
+        ExtenderVerb::Advise { extenders, nodes } => asking.advise(extenders, nodes).await,
+        ExtenderVerb::Bind { extender, node } => {
+            match asking.bind(extender, &question.uid, node).await {
+                Ok(()) => Outcome::Bound,
+                Err(why) => failure(extender, "bind", &why).unwrap_or(Outcome::Ignored),
+            }
+        }
     };
     question.answer(outcome)
 }
@@ -94,16 +98,16 @@ fn short(text: &str) -> String {
     text.chars().take(MOST_LETTERS).collect()
 }
 
-struct Asking<'a> {
+struct ExtenderClient<'a> {
     pipeline: &'a Pipeline,
     pod: &'a ObjectKey,
 }
 
-impl Asking<'_> {
+impl ExtenderClient<'_> {
     /// All filter, each what those before it have left; then all give points. Who fails at that gives none, as in Kubernetes.
     async fn advise(&self, extenders: &[Extender], nodes: &[Arc<str>]) -> Outcome {
         let nodes = nodes.iter().map(|node| (Arc::clone(node), 0)).collect();
-        let mut advice = Advice { nodes, reasons: BTreeMap::new() };
+        let mut advice = ExtenderScores { nodes, reasons: BTreeMap::new() };
         for extender in extenders {
             if !extender.filter_verb.is_empty()
                 && !advice.nodes.is_empty()
@@ -124,9 +128,9 @@ impl Asking<'_> {
         Outcome::Advised(advice)
     }
 
-    async fn filter(&self, extender: &Extender, advice: &mut Advice) -> Result<(), String> {
+    async fn filter(&self, extender: &Extender, advice: &mut ExtenderScores) -> Result<(), String> {
         let body = self.arguments(extender, advice).await?;
-        let said: Filtered = self.post(extender, &extender.filter_verb, body).await?;
+        let said: FilterResult = self.post(extender, &extender.filter_verb, body).await?;
         if let Some(error) = said.error.filter(|error| !error.is_empty()) {
             return Err(error);
         }
@@ -142,7 +146,7 @@ impl Asking<'_> {
             return Err(format!("it names the node {other:?}, which it was not asked about"));
         }
         let failed = [said.failed_and_unresolvable_nodes, said.failed_nodes];
-        let Advice { nodes, reasons } = advice;
+        let ExtenderScores { nodes, reasons } = advice;
         for node in nodes.keys().filter(|node| !passed.contains(&***node)) {
             let why = failed.iter().flatten().find_map(|failed| failed.get(&**node));
             let why = why.map(|why| short(why)).filter(|why| !why.is_empty());
@@ -154,9 +158,13 @@ impl Asking<'_> {
         Ok(())
     }
 
-    async fn prioritize(&self, extender: &Extender, advice: &mut Advice) -> Result<(), String> {
+    async fn prioritize(
+        &self,
+        extender: &Extender,
+        advice: &mut ExtenderScores,
+    ) -> Result<(), String> {
         let body = self.arguments(extender, advice).await?;
-        let said: Vec<Points> = self.post(extender, &extender.prioritize_verb, body).await?;
+        let said: Vec<HostPriority> = self.post(extender, &extender.prioritize_verb, body).await?;
         let said: BTreeMap<String, i64> = said.into_iter().map(|it| (it.host, it.score)).collect();
         for (node, points) in &mut advice.nodes {
             let given = said.get(&**node).map_or(0, |it| (*it).clamp(0, MOST_POINTS));
@@ -168,12 +176,17 @@ impl Asking<'_> {
     async fn bind(&self, extender: &Extender, uid: &str, node: &str) -> Result<(), String> {
         let ObjectKey { namespace, name, .. } = self.pod;
         let body = json!({"PodName": name, "PodNamespace": namespace, "PodUID": uid, "Node": node});
-        let said: Bound = self.post(extender, &extender.bind_verb, body.to_string().into()).await?;
+        let said: BindingResult =
+            self.post(extender, &extender.bind_verb, body.to_string().into()).await?;
         said.error.filter(|error| !error.is_empty()).map_or(Ok(()), Err)
     }
 
     /// The pod and the nodes that are left, as the API shows them.
-    async fn arguments(&self, extender: &Extender, advice: &Advice) -> Result<Vec<u8>, String> {
+    async fn arguments(
+        &self,
+        extender: &Extender,
+        advice: &ExtenderScores,
+    ) -> Result<Vec<u8>, String> {
         let mut body = br#"{"Pod":"#.to_vec();
         self.append(self.pod, &mut body).await?;
         if extender.node_cache_capable {
@@ -205,11 +218,12 @@ impl Asking<'_> {
         verb: &str,
         body: Vec<u8>,
     ) -> Result<Said, String> {
-        let mut callee = Callee::of(&extender.client_config);
-        let (Place::Url(front) | Place::Service { path: front, .. }) = &mut callee.place;
+        let mut callee = WebhookTarget::of(&extender.client_config);
+        let (ServerLocation::Url(front) | ServerLocation::Service { path: front, .. }) =
+            &mut callee.place;
         *front = format!("{}/{}", front.trim_end_matches('/'), verb.trim_start_matches('/'));
         let patience =
-            Patience { time: extender.timeout(), answer_bytes: 2 * body.len() + ANSWER_BYTES };
+            CallLimits { time: extender.timeout(), answer_bytes: 2 * body.len() + ANSWER_BYTES };
         let answer = self.pipeline.outside().callbacks.post(&callee, body.into(), patience).await;
         let answer = answer.map_err(|error| error.to_string())?;
         serde_json::from_slice(&answer)

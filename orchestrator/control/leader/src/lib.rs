@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Job: keep the promises that [`podium_controllers::driver`] asks of its surroundings. The node and the simulator run the same
-//! code; what they differ in, time and where the API is served, is [`Surroundings`]. No runtime, no clock, no randomness.
+//! code; what they differ in, time and where the API is served, is [`LeaderEnv`]. No runtime, no clock, no randomness.
 //!
 //! # Invariants
 //!
@@ -22,14 +22,14 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-mod attempts;
-pub mod bugs;
 mod eviction_delay;
 mod extenders;
-mod seats;
+mod external_calls;
+pub mod planted_bugs;
+mod scheduler_metrics;
 mod term;
 mod term_store;
-mod waiting;
+mod voters;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -42,12 +42,12 @@ use podium_api::Pipeline;
 use podium_controllers::Settings;
 use podium_controllers::driver::{Backlog, Driver, Input};
 use podium_store::StoreHandle;
-use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
+use podium_types::kinds::autoscaling::metric_query::{MetricQuery, MetricResult};
 use podium_types::kinds::metrics::summary::Summary;
 use podium_types::{Now, ObjectKey};
 
-pub use attempts::Attempts;
-pub use seats::Seats;
+pub use scheduler_metrics::SchedulingAttempts;
+pub use voters::VoterManager;
 
 use term::Term;
 
@@ -57,7 +57,7 @@ const AGAIN: Duration = Duration::from_millis(100);
 
 /// What leading needs.
 #[derive(Clone)]
-pub struct Leading {
+pub struct ControllerManager {
     /// This member's store.
     pub store: Arc<dyn StoreHandle>,
     /// The verbs, with their clock and ids. The store under them is replaced by one that writes in the term only.
@@ -67,18 +67,18 @@ pub struct Leading {
     /// The port at which the API is served.
     pub port: u16,
     /// For who votes; without it the voters stay as they are.
-    pub seats: Option<Seats>,
+    pub seats: Option<VoterManager>,
 }
 
 /// What the node and the simulator do each in their way.
-pub trait Surroundings: Send + Sync {
+pub trait LeaderEnv: Send + Sync {
     /// Done after so much of the monotonic clock.
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()>;
 
     /// The addresses at which the API is served.
     fn servers(&self) -> Vec<IpAddr>;
 
-    /// Done when [`Surroundings::servers`] is no longer this.
+    /// Done when [`LeaderEnv::servers`] is no longer this.
     fn servers_other_than(&self, known: Vec<IpAddr>) -> BoxFuture<'static, ()>;
 
     /// A term's driver before its first step, with what else it judges by.
@@ -97,12 +97,16 @@ pub trait Surroundings: Send + Sync {
     }
 
     /// What the server of such metrics says of one in a namespace; within seconds.
-    fn read_metric(&self, _namespace: &str, _question: &Question) -> BoxFuture<'static, Answer> {
+    fn read_metric(
+        &self,
+        _namespace: &str,
+        _question: &MetricQuery,
+    ) -> BoxFuture<'static, MetricResult> {
         futures::future::ready(Err("no server of metrics can be reached".to_owned())).boxed()
     }
 
     /// What has come of a pass of the scheduler.
-    fn scheduled(&self, _attempts: Attempts) {}
+    fn scheduled(&self, _attempts: SchedulingAttempts) {}
 
     /// What waits for the controllers. Told after every step but that of a beat.
     fn backlog(&self, _backlog: Backlog) {}
@@ -121,7 +125,7 @@ pub trait Surroundings: Send + Sync {
 }
 
 /// Leads whenever the store does; never returns.
-pub async fn run(leading: Leading, surroundings: Arc<dyn Surroundings>) -> ! {
+pub async fn run(leading: ControllerManager, surroundings: Arc<dyn LeaderEnv>) -> ! {
     loop {
         let standing = leading.store.standing();
         if !standing.leads {

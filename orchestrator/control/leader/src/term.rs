@@ -9,22 +9,22 @@ use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use futures::future::{BoxFuture, Fuse, join, join_all, pending};
 use futures::stream::{BoxStream, FuturesUnordered, Peekable};
 use futures::{FutureExt, StreamExt, select_biased};
+use podium_api::host_traits::let_others_run;
 use podium_api::panics::COMPONENT;
-use podium_api::seams::let_others_run;
-use podium_api::{Pipeline, Status, User, bootstrap, calls, scaling};
+use podium_api::{Pipeline, Status, User, bootstrap, scaling, step_executor};
 use podium_controllers::autoscaler::Summaries;
 use podium_controllers::driver::{Action, Call, CallResult, Driver, Input, RunId};
-use podium_controllers::{ObjectEvent, World, controllers};
-use podium_store::{Standing, StoreHandle, View, Watch, WatchError, WatchEvent};
-use podium_types::containment::contain_future;
-use podium_types::kinds::autoscaling::inquiry::{Findings, Inquiry};
+use podium_controllers::{Cache, ObjectEvent, controllers};
+use podium_store::{LeaderState, StoreHandle, View, Watch, WatchError, WatchEvent};
+use podium_types::kinds::autoscaling::metric_query::{MetricsRequest, MetricsResponse};
+use podium_types::panic_containment::contain_future;
 use podium_types::{ObjectKey, Step};
 
-use crate::attempts::Pass;
-use crate::bugs::{self, Bug};
-use crate::seats::TermSeats;
+use crate::planted_bugs::{self, Bug};
+use crate::scheduler_metrics::SchedulingCycle;
 use crate::term_store::TermStore;
-use crate::{AGAIN, Leading, Surroundings, eviction_delay, extenders, waiting};
+use crate::voters::TermVoters;
+use crate::{AGAIN, ControllerManager, LeaderEnv, eviction_delay, extenders, external_calls};
 
 /// Where objects of the API are in the store.
 const ROOT: &str = "/registry/";
@@ -36,27 +36,27 @@ const MOST_EVENTS: usize = 256;
 const MOST_MEASURED: usize = 64;
 
 /// What a future of the term comes to; reports come to nothing.
-type Answer = Option<Input>;
+type TaskResult = Option<Input>;
 
 /// See the module.
 pub(crate) struct Term<'a> {
-    surroundings: &'a Arc<dyn Surroundings>,
+    surroundings: &'a Arc<dyn LeaderEnv>,
     pipeline: Pipeline,
     driver: Driver,
-    seats: Option<TermSeats>,
+    seats: Option<TermVoters>,
     watch: Watch,
     told: Peekable<BoxStream<'static, Input>>,
     /// Everything that the driver has asked for and that has not ended.
-    under_way: FuturesUnordered<BoxFuture<'static, Answer>>,
+    under_way: FuturesUnordered<BoxFuture<'static, TaskResult>>,
     /// Where runs say that they wait.
     waiting: (UnboundedSender<Input>, UnboundedReceiver<Input>),
     /// Done when the term is over, or the servers are others.
     over: Fuse<BoxFuture<'static, ()>>,
 }
 
-enum Happening {
+enum TermEvent {
     Over,
-    Answered(Answer),
+    Answered(TaskResult),
     Told,
     Watched(Result<Arc<WatchEvent>, WatchError>),
     Woken,
@@ -68,9 +68,9 @@ impl<'a> Term<'a> {
     /// # Errors
     /// Of the store.
     pub(crate) async fn begin(
-        leading: &Leading,
-        surroundings: &'a Arc<dyn Surroundings>,
-        standing: Standing,
+        leading: &ControllerManager,
+        surroundings: &'a Arc<dyn LeaderEnv>,
+        standing: LeaderState,
     ) -> Result<Self, Status> {
         let store: Arc<dyn StoreHandle> =
             Arc::new(TermStore::new(Arc::clone(&leading.store), standing.term));
@@ -92,7 +92,7 @@ impl<'a> Term<'a> {
             surroundings,
             pipeline,
             driver,
-            seats: leading.seats.clone().map(|seats| TermSeats::new(seats, now)),
+            seats: leading.seats.clone().map(|seats| TermVoters::new(seats, now)),
             watch,
             told: surroundings.told().peekable(),
             under_way: FuturesUnordered::new(),
@@ -107,18 +107,18 @@ impl<'a> Term<'a> {
         self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
         loop {
             let happening = self.next().await;
-            let is_deaf =
-                bugs::active(Bug::BeatsWaitBehindWork) && !matches!(happening, Happening::Told);
+            let is_deaf = planted_bugs::active(Bug::BeatsWaitBehindWork)
+                && !matches!(happening, TermEvent::Told);
             if !is_deaf && !self.listen().await {
                 return;
             }
             let input = match happening {
-                Happening::Over => return,
-                Happening::Told | Happening::Answered(None) => continue,
-                Happening::Answered(Some(input)) => input,
-                Happening::Woken => Input::Woken,
-                Happening::Watched(Ok(event)) => self.observed(event),
-                Happening::Watched(Err(error)) => {
+                TermEvent::Over => return,
+                TermEvent::Told | TermEvent::Answered(None) => continue,
+                TermEvent::Answered(Some(input)) => input,
+                TermEvent::Woken => Input::Woken,
+                TermEvent::Watched(Ok(event)) => self.observed(event),
+                TermEvent::Watched(Err(error)) => {
                     tracing::info!(%error, "the controllers start over");
                     return;
                 }
@@ -150,7 +150,7 @@ impl<'a> Term<'a> {
 
     /// Whatever comes first. That something was told comes last, because [`Term::listen`] hears it in any case, and so nothing
     /// starves of it.
-    async fn next(&mut self) -> Happening {
+    async fn next(&mut self) -> TermEvent {
         let now = self.pipeline.now().monotonic;
         let seats = self.seats.as_ref().and_then(|seats| seats.next_look(self.driver.world()));
         let mut woken = match self.driver.next_wake().into_iter().chain(seats).min() {
@@ -169,12 +169,12 @@ impl<'a> Term<'a> {
         let mut watched = std::pin::pin!(self.watch.next().fuse());
         let mut told = Pin::new(&mut self.told).peek();
         select_biased! {
-            () = &mut self.over => Happening::Over,
-            answer = answered => Happening::Answered(answer),
-            said = self.waiting.1.next() => Happening::Answered(said),
-            event = watched => Happening::Watched(event),
-            () = woken => Happening::Woken,
-            _ = told => Happening::Told,
+            () = &mut self.over => TermEvent::Over,
+            answer = answered => TermEvent::Answered(answer),
+            said = self.waiting.1.next() => TermEvent::Answered(said),
+            event = watched => TermEvent::Watched(event),
+            () = woken => TermEvent::Woken,
+            _ = told => TermEvent::Told,
         }
     }
 
@@ -193,7 +193,7 @@ impl<'a> Term<'a> {
 
     /// Changes who belongs to the store, if that is to be done now.
     fn look_at_seats(&mut self) {
-        let look = |seats: &mut TermSeats| seats.look(self.driver.world(), &self.pipeline);
+        let look = |seats: &mut TermVoters| seats.look(self.driver.world(), &self.pipeline);
         if let Some(change) = self.seats.as_mut().and_then(look) {
             self.under_way.push(change.map(|()| None).boxed());
         }
@@ -227,8 +227,8 @@ impl<'a> Term<'a> {
         let pipeline = self.pipeline.clone();
         let future = match action {
             Action::Run { run, controller, calls, .. } => {
-                let pipeline = waiting::telling(pipeline, run, self.waiting.0.clone());
-                let pass = Pass::of(controller, &calls);
+                let pipeline = external_calls::telling(pipeline, run, self.waiting.0.clone());
+                let pass = SchedulingCycle::of(controller, &calls);
                 let surroundings = Arc::clone(self.surroundings);
                 async move {
                     let user = User::system(&format!("controller:{controller}"));
@@ -243,7 +243,9 @@ impl<'a> Term<'a> {
             }
             Action::Report(steps) => async move {
                 // A notice that is lost is not worth a second try.
-                let _ = calls::make_all(&pipeline, &User::system("controller:events"), steps).await;
+                let _ =
+                    step_executor::make_all(&pipeline, &User::system("controller:events"), steps)
+                        .await;
                 None
             }
             .boxed(),
@@ -313,7 +315,8 @@ async fn make_together(
         }
         results
     };
-    let (mut results, made) = join(bind, calls::make_all_contained(pipeline, user, others)).await;
+    let (mut results, made) =
+        join(bind, step_executor::make_all_contained(pipeline, user, others)).await;
     let made = made.into_iter().map(|it| it.map_or_else(CallResult::Panicked, result_of));
     results.extend(places.into_iter().zip(made));
     results
@@ -349,7 +352,7 @@ fn bound(answers: Result<Vec<Result<u64, Status>>, Status>) -> CallResult {
 }
 
 /// A write of the same term comes after everything that was proposed before it. It is tried until the term is over.
-async fn fence(pipeline: Pipeline, surroundings: Arc<dyn Surroundings>, run: RunId) -> Input {
+async fn fence(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>, run: RunId) -> Input {
     loop {
         match pipeline.barrier().await {
             Ok(revision) => return Input::Fenced { run, revision },
@@ -360,7 +363,7 @@ async fn fence(pipeline: Pipeline, surroundings: Arc<dyn Surroundings>, run: Run
 }
 
 /// Asks nodes what their pods use.
-async fn measure(surroundings: Arc<dyn Surroundings>, nodes: BTreeSet<Arc<str>>) -> Input {
+async fn measure(surroundings: Arc<dyn LeaderEnv>, nodes: BTreeSet<Arc<str>>) -> Input {
     let mut questions = Vec::with_capacity(nodes.len());
     for node in nodes {
         questions.push(surroundings.measure(&node).map(|summary| Some((node, summary?))).boxed());
@@ -376,8 +379,8 @@ async fn measure(surroundings: Arc<dyn Surroundings>, nodes: BTreeSet<Arc<str>>)
 /// Finds out what one autoscaler asks. Its scale is read last, so that it is fresh.
 async fn inquire(
     pipeline: Pipeline,
-    surroundings: Arc<dyn Surroundings>,
-    inquiry: Inquiry,
+    surroundings: Arc<dyn LeaderEnv>,
+    inquiry: MetricsRequest,
 ) -> Input {
     let namespace = &inquiry.autoscaler.namespace;
     let mut asked = Vec::with_capacity(inquiry.questions.len());
@@ -396,11 +399,11 @@ async fn inquire(
         }
         None => None,
     };
-    Input::Found(Box::new(Findings { inquiry, scale, answers }))
+    Input::Found(Box::new(MetricsResponse { inquiry, scale, answers }))
 }
 
-fn world_of(view: &View) -> World {
-    let mut world = World::new();
+fn world_of(view: &View) -> Cache {
+    let mut world = Cache::new();
     for record in view.range(ROOT) {
         if let Some(key) = ObjectKey::parse(&record.key) {
             world.apply(&ObjectEvent::shared(key, record.mod_revision.0, record.value.clone()));

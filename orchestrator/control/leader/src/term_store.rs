@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use podium_store::{
-    Outcome, Revision, Standing, Status, StoreError, StoreHandle, Transaction, View, Watch,
+    LeaderState, Outcome, Revision, Status, StoreError, StoreHandle, Transaction, View, Watch,
 };
 
 /// See the module.
@@ -57,11 +57,11 @@ impl StoreHandle for TermStore {
         self.store.status()
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> LeaderState {
         self.store.standing()
     }
 
-    fn standing_other_than(&self, seen: Standing) -> BoxFuture<'static, Standing> {
+    fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState> {
         self.store.standing_other_than(seen)
     }
 }

@@ -11,7 +11,7 @@ use podium_types::{ObjectKey, Step, namespace};
 use serde_json::{Value, json};
 
 use crate::Cluster;
-use crate::draft::{items, text};
+use crate::builder::{items, text};
 
 const SERVES: &str = "gateway.podium.dev/serves";
 /// As many as the status of a Gateway holds.

@@ -6,7 +6,7 @@ use podium_types::ObjectKey;
 use serde_json::Value;
 
 use crate::Cluster;
-use crate::draft::{items, text};
+use crate::builder::{items, text};
 
 /// What a backend of the table stands for.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use podium_gateway::table::Door;
+use podium_gateway::table::TlsMode;
 use podium_types::gateway::{GATEWAY_CLASSES, GATEWAYS, GROUP, target};
 use podium_types::{LabelSelector, ObjectKey, object};
 use serde_json::Value;
 
 use crate::Cluster;
-use crate::draft::{Draft, Flaw, items, text};
-use crate::hosts::Wish;
-use crate::sites::{self, Owner};
+use crate::builder::{RouteProblem, TableBuilder, items, text};
+use crate::host_ownership::HostClaim;
+use crate::virtual_hosts::{self, Owner};
 
 /// The ports of Ingresses, and whether each is for TLS. No Gateway makes them otherwise.
 pub(crate) const USUAL_PORTS: [(u16, bool); 2] = [(80, false), (443, true)];
@@ -23,7 +23,7 @@ const OWN_PORTS: [RangeInclusive<u16>; 4] = [0..=0, 53..=53, 6443..=6447, 30_000
 pub(crate) struct Gateway {
     pub(crate) object: Value,
     /// Why none of it is served.
-    pub(crate) refusal: Option<Flaw>,
+    pub(crate) refusal: Option<RouteProblem>,
     pub(crate) listeners: Vec<Listener>,
 }
 
@@ -38,9 +38,9 @@ pub(crate) struct Listener {
     /// Whose it takes.
     from: Value,
     /// Why it is not accepted.
-    pub(crate) refusal: Option<Flaw>,
+    pub(crate) refusal: Option<RouteProblem>,
     /// What of its references is wrong.
-    pub(crate) unresolved: Option<Flaw>,
+    pub(crate) unresolved: Option<RouteProblem>,
     pub(crate) is_served: bool,
     pub(crate) attached: usize,
 }
@@ -74,20 +74,20 @@ impl Listener {
 }
 
 /// What is wrong with a class of Podium's.
-pub(crate) fn class_refusal(class: &Value) -> Option<Flaw> {
+pub(crate) fn class_refusal(class: &Value) -> Option<RouteProblem> {
     let why = "spec.parametersRef of a GatewayClass is not supported";
     class["spec"]["parametersRef"].is_object().then(|| ("InvalidParameters", why.to_owned()))
 }
 
 /// All of Podium's classes, the oldest first: it has the ports that others want in another way.
-pub(crate) fn read_all(draft: &mut Draft<'_>) -> Vec<Gateway> {
+pub(crate) fn read_all(draft: &mut TableBuilder<'_>) -> Vec<Gateway> {
     let mut ports = BTreeMap::from(USUAL_PORTS);
     let mut all = draft.by_age(&GATEWAYS);
     all.retain(|gateway| draft.charter.serves(&GATEWAYS, gateway));
     all.into_iter().map(|object| read(draft, object, &mut ports)).collect()
 }
 
-fn read(draft: &mut Draft<'_>, object: Value, ports: &mut BTreeMap<u16, bool>) -> Gateway {
+fn read(draft: &mut TableBuilder<'_>, object: Value, ports: &mut BTreeMap<u16, bool>) -> Gateway {
     let refusal = refusal(&object["spec"], draft.cluster);
     let mut gateway = Gateway { object, refusal, listeners: Vec::new() };
     let (object, owner) = (&gateway.object, gateway.owner());
@@ -99,7 +99,7 @@ fn read(draft: &mut Draft<'_>, object: Value, ports: &mut BTreeMap<u16, bool>) -
         if listener.refusal.is_none() && gateway.refusal.is_none() {
             let port = listener.port;
             if *ports.entry(port).or_insert(is_secure(spec)) == is_secure(spec) {
-                draft.wishes.push(Wish::new(object, object, &listener.host));
+                draft.wishes.push(HostClaim::new(object, object, &listener.host));
                 listener.is_served = door.is_ok();
             } else {
                 let other = if is_secure(spec) { "HTTP without TLS" } else { "TLS" };
@@ -110,14 +110,14 @@ fn read(draft: &mut Draft<'_>, object: Value, ports: &mut BTreeMap<u16, bool>) -
         if let (true, Ok(door)) = (listener.is_served, door) {
             let (owner, port, host) = (owner.clone(), listener.port, listener.host.clone());
             let made = object::creation_timestamp(object);
-            draft.listeners.push(sites::Listener { owner, port, host, door, made });
+            draft.listeners.push(virtual_hosts::Listener { owner, port, host, door, made });
         }
         gateway.listeners.push(listener);
     }
     gateway
 }
 
-fn refusal(spec: &Value, cluster: &dyn Cluster) -> Option<Flaw> {
+fn refusal(spec: &Value, cluster: &dyn Cluster) -> Option<RouteProblem> {
     let class = cluster.get(&ObjectKey::new(GATEWAY_CLASSES, "", text(spec, "gatewayClassName")));
     let says = |it: &Value| it.as_object().is_some_and(|it| !it.is_empty());
     let unsupported = [
@@ -140,7 +140,7 @@ fn is_secure(spec: &Value) -> bool {
 
 fn listener(spec: &Value) -> Listener {
     let port = spec["port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or_default();
-    let possible: Result<&[&'static str], Flaw> =
+    let possible: Result<&[&'static str], RouteProblem> =
         match (text(spec, "protocol"), spec["tls"]["mode"] == "Passthrough") {
             ("HTTP", _) | ("HTTPS", false) => Ok(&["HTTPRoute", "GRPCRoute"]),
             ("TLS", true) => Ok(&["TLSRoute"]),
@@ -177,7 +177,7 @@ fn listener(spec: &Value) -> Listener {
 }
 
 /// With another listener of the same Gateway; then neither is served.
-fn conflict(spec: &Value, all: &[Value]) -> Option<Flaw> {
+fn conflict(spec: &Value, all: &[Value]) -> Option<RouteProblem> {
     let is_of_tcp = |it: &&Value| it["protocol"] != "UDP";
     let others = all.iter().filter(|it| it["port"] == spec["port"] && it["name"] != spec["name"]);
     others.filter(is_of_tcp).find_map(|other| {
@@ -192,12 +192,16 @@ fn conflict(spec: &Value, all: &[Value]) -> Option<Flaw> {
     })
 }
 
-fn door(draft: &mut Draft<'_>, spec: &Value, namespace: &str) -> Result<Door, Flaw> {
+fn door(
+    draft: &mut TableBuilder<'_>,
+    spec: &Value,
+    namespace: &str,
+) -> Result<TlsMode, RouteProblem> {
     const INVALID: &str = "InvalidCertificateRef";
     match text(spec, "protocol") {
         "HTTPS" => {}
-        "TLS" => return Ok(Door::Pass),
-        _ => return Ok(Door::Plain),
+        "TLS" => return Ok(TlsMode::Pass),
+        _ => return Ok(TlsMode::Plain),
     }
     let mut shown = Vec::new();
     for reference in items(&spec["tls"], "certificateRefs") {
@@ -211,10 +215,10 @@ fn door(draft: &mut Draft<'_>, spec: &Value, namespace: &str) -> Result<Door, Fl
     if shown.is_empty() {
         return Err((INVALID, "tls.certificateRefs names no certificate".to_owned()));
     }
-    Ok(Door::Terminate(shown))
+    Ok(TlsMode::Terminate(shown))
 }
 
 /// Whether what is named exists is not told.
-pub(crate) fn not_granted(key: &ObjectKey) -> Flaw {
+pub(crate) fn not_granted(key: &ObjectKey) -> RouteProblem {
     ("RefNotPermitted", format!("no ReferenceGrant in {} allows {key}", key.namespace))
 }

@@ -4,16 +4,18 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use podium_gateway::path;
-use podium_gateway::table::{Action, Condition, Door, Filter, Place, Redirect, Target, Text};
+use podium_gateway::table::{
+    Action, Condition, Filter, Redirect, StringMatch, Target, TlsMode, UrlRewrite,
+};
 use podium_types::kind::resources::{INGRESSES, SECRETS, SERVICES};
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
-use crate::draft::{Draft, Flaw, items, route_name, text};
+use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
 use crate::gateway::USUAL_PORTS;
-use crate::hosts::Wish;
-use crate::room;
-use crate::sites::{Entry, Listener, Owner, PathKind, Precision, Rank};
+use crate::host_ownership::HostClaim;
+use crate::quota;
+use crate::virtual_hosts::{Entry, Listener, Owner, PathKind, Rank, Specificity};
 
 /// `"true"`: requests without TLS are sent to the same URL with it.
 const HTTPS_ONLY: &str = "gateway.podium.dev/https-only";
@@ -38,10 +40,10 @@ pub(crate) struct Ingress {
     pub(crate) object: Value,
     /// All that it names.
     pub(crate) hosts: BTreeSet<String>,
-    pub(crate) flaws: BTreeSet<Flaw>,
+    pub(crate) flaws: BTreeSet<RouteProblem>,
 }
 
-pub(crate) fn read_all(draft: &mut Draft<'_>) -> Vec<Ingress> {
+pub(crate) fn read_all(draft: &mut TableBuilder<'_>) -> Vec<Ingress> {
     let mut all = draft.by_age(&INGRESSES);
     all.retain(|ingress| draft.charter.serves(&INGRESSES, ingress));
     let mut namespaces = BTreeSet::new();
@@ -55,12 +57,12 @@ pub(crate) fn read_all(draft: &mut Draft<'_>) -> Vec<Ingress> {
         let guard = guard(&object);
         let mut reader = Reader { draft, object: &object, owner, hosts, flaws, guard };
         if is_first {
-            reader.listen(PLAIN, "", Door::Plain);
+            reader.listen(PLAIN, "", TlsMode::Plain);
         }
         reader.certificates();
         reader.rules();
         let Reader { hosts, mut flaws, .. } = reader;
-        draft.wishes.extend(hosts.iter().map(|host| Wish::new(&object, &object, host)));
+        draft.wishes.extend(hosts.iter().map(|host| HostClaim::new(&object, &object, host)));
         let foreign = object::annotations(&object).map(|(name, _)| name);
         let foreign = foreign.filter(|name| OTHERS.iter().any(|it| name.starts_with(it)));
         let foreign = foreign.filter(|name| Some(*name) != guard);
@@ -72,17 +74,17 @@ pub(crate) fn read_all(draft: &mut Draft<'_>) -> Vec<Ingress> {
     all.into_iter().map(read).collect()
 }
 
-/// What an Ingress takes of its namespace's [`room`]. Its rules are on two ports.
+/// What an Ingress takes of its namespace's [`quota`]. Its rules are on two ports.
 fn points(spec: &Value) -> usize {
     let last = usize::from(spec["defaultBackend"].is_object());
     let of_rule = |rule: &Value| {
         let paths = items(&rule["http"], "paths").len() + last;
-        room::HOST + 2 * paths * room::rule(text(rule, "host"))
+        quota::HOST + 2 * paths * quota::rule(text(rule, "host"))
     };
-    let of_tls = |tls: &Value| room::HOST * items(tls, "hosts").len().max(1);
+    let of_tls = |tls: &Value| quota::HOST * items(tls, "hosts").len().max(1);
     let (rules, tls) = (items(spec, "rules").iter(), items(spec, "tls").iter());
     let named: usize = rules.map(of_rule).chain(tls.map(of_tls)).sum();
-    named.max(2 * last * room::rule(""))
+    named.max(2 * last * quota::rule(""))
 }
 
 /// The first of its annotations that is among the [`GUARDS`].
@@ -93,16 +95,16 @@ fn guard(ingress: &Value) -> Option<&str> {
 }
 
 struct Reader<'a, 'b> {
-    draft: &'a mut Draft<'b>,
+    draft: &'a mut TableBuilder<'b>,
     object: &'a Value,
     owner: Owner,
     hosts: BTreeSet<String>,
-    flaws: BTreeSet<Flaw>,
+    flaws: BTreeSet<RouteProblem>,
     guard: Option<&'a str>,
 }
 
 impl Reader<'_, '_> {
-    fn listen(&mut self, port: u16, host: &str, door: Door) {
+    fn listen(&mut self, port: u16, host: &str, door: TlsMode) {
         let (owner, made) = (self.owner.clone(), object::creation_timestamp(self.object));
         self.draft.listeners.push(Listener { owner, port, host: host.to_owned(), door, made });
     }
@@ -121,7 +123,7 @@ impl Reader<'_, '_> {
                 Ok(shown) => {
                     hosts
                         .iter()
-                        .for_each(|it| self.listen(SECURE, it, Door::Terminate(vec![shown])));
+                        .for_each(|it| self.listen(SECURE, it, TlsMode::Terminate(vec![shown])));
                 }
                 Err(why) => drop(self.flaws.insert(("InvalidCertificateRef", why))),
             }
@@ -141,17 +143,19 @@ impl Reader<'_, '_> {
                 };
                 let prefix = path.trim_end_matches('/');
                 let (kind, condition) = match text(item, "pathType") {
-                    "Exact" => (PathKind::Exact, Condition::Path(Text::Exact(path.to_string()))),
+                    "Exact" => {
+                        (PathKind::Exact, Condition::Path(StringMatch::Exact(path.to_string())))
+                    }
                     _ => (PathKind::Prefix, Condition::Prefix(prefix.to_owned())),
                 };
                 let precision =
-                    Precision { path: kind, path_bytes: prefix.len(), ..Precision::default() };
+                    Specificity { path: kind, path_bytes: prefix.len(), ..Specificity::default() };
                 self.add(host, (condition, precision), &item["backend"]);
             }
         }
         if spec["defaultBackend"].is_object() {
             hosts.extend(hosts.is_empty().then_some(""));
-            let last = Precision { path: PathKind::Any, ..Precision::default() };
+            let last = Specificity { path: PathKind::Any, ..Specificity::default() };
             for host in &hosts {
                 self.add(host, (Condition::Prefix(String::new()), last), &spec["defaultBackend"]);
             }
@@ -159,7 +163,12 @@ impl Reader<'_, '_> {
         self.hosts.extend(hosts.into_iter().map(str::to_owned));
     }
 
-    fn add(&mut self, host: &str, (condition, precision): (Condition, Precision), backend: &Value) {
+    fn add(
+        &mut self,
+        host: &str,
+        (condition, precision): (Condition, Specificity),
+        backend: &Value,
+    ) {
         let mut conditions = vec![condition];
         // The wildcard of an Ingress stands for one label.
         conditions
@@ -173,7 +182,7 @@ impl Reader<'_, '_> {
                 status: 308,
                 is_secure: Some(true),
                 port: None,
-                place: Place::default(),
+                place: UrlRewrite::default(),
             };
             let filters = vec![Filter::Redirect(there)];
             let action = self.draft.add_action(Action { route, filters, ..Action::default() });

@@ -14,24 +14,24 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 mod addresses;
-mod draft;
+mod builder;
 mod endpoints;
 mod gateway;
-mod hosts;
+mod host_ownership;
 mod ingress;
-mod room;
+mod quota;
 mod route;
-mod sites;
 mod status;
+mod virtual_hosts;
 
 use std::collections::BTreeMap;
 
 use podium_gateway::table::Table;
-use podium_types::gateway::Charter;
-use podium_types::{GroupResource, Notice, ObjectKey, Step};
+use podium_types::gateway::GatewayScope;
+use podium_types::{EventRecord, GroupResource, ObjectKey, Step};
 use serde_json::Value;
 
-pub use draft::Checked;
+pub use builder::CertificateCache;
 pub use endpoints::ServicePort;
 
 /// What is read of a cluster. Objects have their `resourceVersion`.
@@ -55,17 +55,17 @@ pub struct Translation {
     pub backends: BTreeMap<String, ServicePort>,
     /// Whether Podium has an Ingress or a Gateway to serve. If not, only these kinds and their classes can change that.
     pub is_in_use: bool,
-    /// For [`Findings::plan`].
-    pub findings: Findings,
+    /// For [`RouteStatuses::plan`].
+    pub findings: RouteStatuses,
 }
 
 /// What there is to say about the objects.
 #[derive(Debug)]
-pub struct Findings {
+pub struct RouteStatuses {
     gateways: Vec<gateway::Gateway>,
     routes: Vec<route::Route>,
     ingresses: Vec<ingress::Ingress>,
-    hosts: hosts::Hosts,
+    hosts: host_ownership::HostOwners,
 }
 
 /// What the leader is to write. When it is written, planning again gives no step.
@@ -74,23 +74,23 @@ pub struct Plan {
     /// Statuses, and the endpoints of the Services that lead to the gateway.
     pub steps: Vec<Step>,
     /// What is wrong with Ingresses, which have no conditions.
-    pub notices: Vec<Notice>,
+    pub notices: Vec<EventRecord>,
 }
 
 /// See the crate. `checked` only saves time.
-pub fn translate(cluster: &dyn Cluster, checked: &mut Checked) -> Translation {
-    let charter = Charter::read(|resource| cluster.list(resource, None));
-    let mut draft = draft::Draft::new(cluster, &charter, std::mem::take(checked));
+pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Translation {
+    let charter = GatewayScope::read(|resource| cluster.list(resource, None));
+    let mut draft = builder::TableBuilder::new(cluster, &charter, std::mem::take(checked));
     let mut gateways = gateway::read_all(&mut draft);
     let routes = route::read_all(&mut draft, &mut gateways);
     let ingresses = ingress::read_all(&mut draft);
-    let hosts = hosts::Hosts::give(draft.wishes);
-    draft.table.ports = sites::of(draft.listeners, draft.entries, &hosts);
+    let hosts = host_ownership::HostOwners::give(draft.wishes);
+    draft.table.ports = virtual_hosts::of(draft.listeners, draft.entries, &hosts);
     *checked = draft.checked;
     Translation {
         table: if draft.table.ports.is_empty() { Table::default() } else { draft.table },
         backends: draft.backends,
         is_in_use: !gateways.is_empty() || !ingresses.is_empty(),
-        findings: Findings { gateways, routes, ingresses, hosts },
+        findings: RouteStatuses { gateways, routes, ingresses, hosts },
     }
 }

@@ -11,11 +11,11 @@ use podium_types::gateway::{GROUP, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
 use podium_types::{GroupResource, object};
 use serde_json::Value;
 
-use crate::draft::{Draft, Flaw, items, shortened};
+use crate::builder::{RouteProblem, TableBuilder, items, shortened};
 use crate::gateway::Gateway;
-use crate::hosts::{Wish, intersection};
-use crate::room;
-use crate::sites::{Entry, Precision, Rank};
+use crate::host_ownership::{HostClaim, intersection};
+use crate::quota;
+use crate::virtual_hosts::{Entry, Rank, Specificity};
 
 /// In all routes of a namespace. Each is memory of every node.
 const EXPRESSIONS_MAX: usize = 256;
@@ -28,7 +28,7 @@ pub(crate) struct Route {
     /// Those that are Podium's.
     pub(crate) parents: Vec<Parent>,
     /// The first of its references that is wrong.
-    pub(crate) unresolved: Option<Flaw>,
+    pub(crate) unresolved: Option<RouteProblem>,
 }
 
 /// One of `spec.parentRefs`.
@@ -38,13 +38,13 @@ pub(crate) struct Parent {
     /// Which Gateway, by its place.
     pub(crate) gateway: usize,
     /// Its listeners by their places, each with a host that the route has there.
-    pub(crate) attached: Result<Vec<(usize, String)>, Flaw>,
+    pub(crate) attached: Result<Vec<(usize, String)>, RouteProblem>,
 }
 
 /// One of `spec.rules`: what is done, and to which requests.
-type Rule = (Action, Vec<(Vec<Condition>, Precision)>);
+type Rule = (Action, Vec<(Vec<Condition>, Specificity)>);
 
-pub(crate) fn read_all(draft: &mut Draft<'_>, gateways: &mut [Gateway]) -> Vec<Route> {
+pub(crate) fn read_all(draft: &mut TableBuilder<'_>, gateways: &mut [Gateway]) -> Vec<Route> {
     let mut all = Vec::new();
     for (kind, resource) in
         [("HTTPRoute", HTTP_ROUTES), ("GRPCRoute", GRPC_ROUTES), ("TLSRoute", TLS_ROUTES)]
@@ -64,7 +64,7 @@ pub(crate) fn read_all(draft: &mut Draft<'_>, gateways: &mut [Gateway]) -> Vec<R
 }
 
 fn parent(
-    draft: &Draft<'_>,
+    draft: &TableBuilder<'_>,
     gateways: &[Gateway],
     kind: &str,
     route: &Value,
@@ -104,7 +104,7 @@ fn parent(
 }
 
 impl Route {
-    fn read(&mut self, draft: &mut Draft<'_>, gateways: &mut [Gateway], kind: &'static str) {
+    fn read(&mut self, draft: &mut TableBuilder<'_>, gateways: &mut [Gateway], kind: &'static str) {
         let taken = draft.room.take(object::namespace(&self.object), self.points());
         let rules = match taken.and_then(|()| self.rules(draft, kind)) {
             Ok(rules) => rules,
@@ -127,7 +127,7 @@ impl Route {
             let (gateway, listener) = (&gateways[gateway], &gateways[gateway].listeners[listener]);
             // Also while a certificate is missing, or the host would be lost meanwhile.
             if *host != listener.host && gateway.refusal.is_none() && listener.refusal.is_none() {
-                draft.wishes.push(Wish::new(&gateway.object, &self.object, host));
+                draft.wishes.push(HostClaim::new(&gateway.object, &self.object, host));
             }
             draft.entries.extend(ranks.iter().filter(|_| listener.is_served).map(|rank| Entry {
                 owner: gateway.owner(),
@@ -139,22 +139,27 @@ impl Route {
         }
     }
 
-    /// What it takes of its namespace's [`room`].
+    /// What it takes of its namespace's [`quota`].
     fn points(&self) -> usize {
         let rules = items(&self.object["spec"], "rules").iter();
         let matches: usize = rules.map(|rule| items(rule, "matches").len().max(1)).sum();
         let places = self.parents.iter().flat_map(|parent| parent.attached.iter().flatten());
-        places.map(|(_, host)| room::HOST + matches * room::rule(host)).sum()
+        places.map(|(_, host)| quota::HOST + matches * quota::rule(host)).sum()
     }
 
     /// All of them, or what is wrong with the first that cannot be followed as it is written.
-    fn rules(&mut self, draft: &mut Draft<'_>, kind: &'static str) -> Result<Vec<Rule>, Flaw> {
+    fn rules(
+        &mut self,
+        draft: &mut TableBuilder<'_>,
+        kind: &'static str,
+    ) -> Result<Vec<Rule>, RouteProblem> {
         let namespace = object::namespace(&self.object);
         let used = draft.expressions.get(namespace).copied().unwrap_or_default();
         let (mut rules, mut left) = (Vec::new(), EXPRESSIONS_MAX - used);
         for (index, rule) in items(&self.object["spec"], "rules").iter().enumerate() {
-            let at =
-                |(reason, why): Flaw| (reason, shortened(&format!("spec.rules[{index}].{why}")));
+            let at = |(reason, why): RouteProblem| {
+                (reason, shortened(&format!("spec.rules[{index}].{why}")))
+            };
             let matches = matches::read(kind, rule, &mut left);
             // Those of a route that is refused have taken their time too.
             draft.expressions.insert(namespace.to_owned(), EXPRESSIONS_MAX - left);
@@ -166,7 +171,7 @@ impl Route {
         Ok(rules)
     }
 
-    fn add(&self, draft: &mut Draft<'_>, rules: Vec<Rule>) -> Vec<Rank> {
+    fn add(&self, draft: &mut TableBuilder<'_>, rules: Vec<Rule>) -> Vec<Rank> {
         let (mut ranks, made) = (Vec::new(), object::creation_timestamp(&self.object));
         for (action, matches) in rules {
             let action = draft.add_action(action);
@@ -180,6 +185,6 @@ impl Route {
 }
 
 /// A field of a rule holds what cannot be served.
-fn unsupported(field: &str, why: impl std::fmt::Display) -> Flaw {
+fn unsupported(field: &str, why: impl std::fmt::Display) -> RouteProblem {
     ("UnsupportedValue", format!("{field}: {why}"))
 }

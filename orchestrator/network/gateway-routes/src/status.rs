@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use podium_types::gateway::{CONTROLLER, GATEWAY_CLASSES, GATEWAYS, GROUP};
 use podium_types::kind::resources::INGRESSES;
-use podium_types::{GroupResource, Notice, Regarding, Severity, Step, object};
+use podium_types::{EventRecord, GroupResource, Regarding, Severity, Step, object};
 use serde_json::{Value, json};
 
-use crate::draft::{Flaw, items, shortened};
+use crate::builder::{RouteProblem, items, shortened};
 use crate::gateway::{Gateway, Listener, class_refusal};
-use crate::hosts::taken;
+use crate::host_ownership::taken;
 use crate::ingress::Ingress;
 use crate::route::{Parent, Route};
-use crate::{Cluster, Findings, Plan, addresses};
+use crate::{Cluster, Plan, RouteStatuses, addresses};
 
 /// By the names of Gateway API, in their order.
 const FEATURES: &str = "GRPCRoute Gateway GatewayHTTPListenerIsolation GatewayPort8080 HTTPRoute HTTPRoute303RedirectStatusCode \
@@ -27,10 +27,10 @@ const FEATURES: &str = "GRPCRoute Gateway GatewayHTTPListenerIsolation GatewayPo
 const NOTICES_MAX: usize = 16;
 
 /// Its type, whether it holds, and why.
-type Condition = (&'static str, bool, Flaw);
+type Condition = (&'static str, bool, RouteProblem);
 
 /// One that holds, for the reason of its own name, unless something is wrong.
-fn unless(kind: &'static str, flaw: Option<Flaw>) -> Condition {
+fn unless(kind: &'static str, flaw: Option<RouteProblem>) -> Condition {
     (kind, flaw.is_none(), flaw.unwrap_or((kind, String::new())))
 }
 
@@ -67,7 +67,7 @@ fn write(resource: GroupResource, object: &Value, status: Value) -> Option<Step>
     (!is_written).then_some(Step::Patch { key, subresource: Some("status"), patch })
 }
 
-impl Findings {
+impl RouteStatuses {
     /// Of the cluster that was translated.
     #[must_use]
     pub fn plan(&self, cluster: &dyn Cluster, now: Timestamp) -> Plan {
@@ -102,7 +102,7 @@ impl Findings {
         Plan { steps, notices }
     }
 
-    fn refusal(&self, gateway: &Gateway, listener: &Listener) -> Option<Flaw> {
+    fn refusal(&self, gateway: &Gateway, listener: &Listener) -> Option<RouteProblem> {
         let has_host = self.hosts.has(object::namespace(&gateway.object), &listener.host);
         let lost = || (!has_host).then(|| ("HostnameConflict", taken(&listener.host)));
         listener.refusal.clone().or_else(lost)
@@ -193,7 +193,7 @@ impl Findings {
         }
     }
 
-    fn of_ingress(&self, ingress: &Ingress) -> Vec<Notice> {
+    fn of_ingress(&self, ingress: &Ingress) -> Vec<EventRecord> {
         let regarding = Regarding {
             key: object::key_of(INGRESSES, &ingress.object),
             api_version: "networking.k8s.io/v1".to_owned(),
@@ -204,7 +204,7 @@ impl Findings {
         };
         let lost = ingress.hosts.iter().filter(|it| !self.hosts.has(&regarding.key.namespace, it));
         let lost = lost.map(|host| ("HostnameConflict", taken(host)));
-        let notice = |(reason, message): Flaw| Notice {
+        let notice = |(reason, message): RouteProblem| EventRecord {
             regarding: regarding.clone(),
             severity: Severity::Warning,
             reason: reason.to_owned(),

@@ -13,26 +13,26 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-mod allowed;
-mod groups;
-mod ranges;
+mod allow_rules;
+mod ip_blocks;
+mod pod_groups;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use podium_dataplane::filter::{Guard, Member, Rules};
 use podium_dataplane::link_name;
-use podium_network_policy::roster::PodRoster;
+use podium_dataplane::network_policy::{Member, PodRules, Rules};
+use podium_network_policy::pod_roster::PodRoster;
 use podium_network_policy::{Direction, Identity, Labels, METADATA_LABEL, Policy};
 
-pub use allowed::RULES_MAX;
+pub use allow_rules::RULES_MAX;
 
-use allowed::Allowing;
-use groups::Groups;
+use allow_rules::RuleBuilder;
+use pod_groups::Groups;
 
 /// Objects by their names.
-pub type Named<T> = BTreeMap<Arc<str>, Arc<T>>;
+pub type ByName<T> = BTreeMap<Arc<str>, Arc<T>>;
 
 /// Who of one node's pods is in which group.
 type Members = Arc<BTreeSet<Member>>;
@@ -41,11 +41,11 @@ type Members = Arc<BTreeSet<Member>>;
 #[derive(Clone, Copy, Debug)]
 pub struct Cluster<'a> {
     /// Under any names.
-    pub policies: &'a Named<Policy>,
+    pub policies: &'a ByName<Policy>,
     /// The labels of each.
-    pub namespaces: &'a Named<Labels>,
+    pub namespaces: &'a ByName<Labels>,
     /// One that is the same `Arc` as the last time is not looked into.
-    pub rosters: &'a Named<PodRoster>,
+    pub rosters: &'a ByName<PodRoster>,
     /// The addresses of all machines.
     pub machines: &'a Arc<BTreeSet<IpAddr>>,
     /// The endpoints of the Service `kubernetes`.
@@ -78,18 +78,18 @@ pub struct Pod {
 
 /// What [`Compiler::compile`] gives.
 #[derive(Clone, Debug, Default)]
-pub struct Compiled {
+pub struct CompiledRules {
     /// For the kernel.
     pub rules: Rules,
     /// The links of pods that are left out of them, and why.
-    pub closed: BTreeMap<String, Closed>,
+    pub closed: BTreeMap<String, DenyReason>,
     /// The namespaces with a pod that got only some of its rules: it has more than [`RULES_MAX`], or its namespace too many in all.
     pub cut: BTreeSet<String>,
 }
 
 /// Why a pod is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Closed {
+pub enum DenyReason {
     /// Nobody knows who it is.
     Unknown,
     /// Other nodes still take this address of it for an earlier pod's.
@@ -100,17 +100,17 @@ pub enum Closed {
 #[derive(Debug, Default)]
 pub struct Compiler {
     groups: Groups,
-    namespaces: Named<Labels>,
+    namespaces: ByName<Labels>,
     /// By the node, with the roster that they are of.
     members: BTreeMap<Arc<str>, (Arc<PodRoster>, Members)>,
 }
 
 impl Compiler {
     /// The rules of a node.
-    pub fn compile(&mut self, cluster: Cluster<'_>, node: Node<'_>) -> Compiled {
-        let mut compiled = Compiled::default();
+    pub fn compile(&mut self, cluster: Cluster<'_>, node: Node<'_>) -> CompiledRules {
+        let mut compiled = CompiledRules::default();
         let before = self.groups.begin();
-        let mut allowing = Allowing {
+        let mut allowing = RuleBuilder {
             cluster,
             node,
             groups: &mut self.groups,
@@ -122,14 +122,14 @@ impl Compiler {
         for pod in node.pods {
             let identity = pod.identity.as_deref();
             let unknown =
-                (identity.is_none() && !cluster.policies.is_empty()).then_some(Closed::Unknown);
+                (identity.is_none() && !cluster.policies.is_empty()).then_some(DenyReason::Unknown);
             let early = pod.addresses.iter().find(|it| inherited.contains(*it));
-            if let Some(why) = unknown.or(early.copied().map(Closed::Inherited)) {
+            if let Some(why) = unknown.or(early.copied().map(DenyReason::Inherited)) {
                 compiled.closed.insert(pod.link.clone(), why);
                 continue;
             }
             let labels = identity.and_then(|it| cluster.namespaces.get(it.namespace.as_str()));
-            let guard = Guard {
+            let guard = PodRules {
                 link: pod.link.clone(),
                 ingress: identity.and_then(|it| allowing.of(it, Direction::Ingress)),
                 egress: identity.and_then(|it| allowing.of(it, Direction::Egress)),

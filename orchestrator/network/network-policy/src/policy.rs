@@ -46,7 +46,7 @@ pub enum Peer {
     /// By who they are.
     Pods(Selection),
     /// By their addresses, be they pods or not.
-    Block(Block),
+    Block(IpBlock),
 }
 
 /// Pods, by their labels and those of their namespaces.
@@ -64,7 +64,7 @@ enum Namespaces {
 
 /// An `ipBlock`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Block {
+pub struct IpBlock {
     /// Its first and last address.
     pub whole: RangeInclusive<IpAddr>,
     /// What is left out of those.
@@ -158,7 +158,7 @@ impl Peer {
         if let Some(cidr) = peer["ipBlock"]["cidr"].as_str() {
             let except = list_at(peer, &["ipBlock", "except"]).iter();
             let except = except.map(|it| block(it.as_str()?)).collect::<Option<_>>()?;
-            return Some(Self::Block(Block { whole: block(cidr)?, except }));
+            return Some(Self::Block(IpBlock { whole: block(cidr)?, except }));
         }
         let namespaces = match &peer["namespaceSelector"] {
             Value::Null if peer["podSelector"].is_null() => return None,
@@ -183,7 +183,7 @@ impl Selection {
     }
 }
 
-impl Block {
+impl IpBlock {
     /// Whether it has an address.
     #[must_use]
     pub fn has(&self, address: IpAddr) -> bool {

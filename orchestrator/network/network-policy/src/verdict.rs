@@ -8,7 +8,7 @@ use crate::{Direction, Identity, Labels, Policy, Protocol, Rule, labels_of};
 
 /// One end of a connection. Of a server behind a Service it is the endpoint that counts, with its own address and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Party {
+pub struct ConnectionEnd {
     address: IpAddr,
     /// With the labels of its namespace.
     pod: Option<(Identity, Labels)>,
@@ -16,7 +16,7 @@ pub struct Party {
     is_subject: bool,
 }
 
-impl Party {
+impl ConnectionEnd {
     /// A Pod of this Namespace, at one of its addresses. One in its node's network is an address like any other.
     #[must_use]
     pub fn pod(pod: &Value, namespace: &Value, address: IpAddr) -> Self {
@@ -45,7 +45,7 @@ impl Party {
 
 /// What the policies of one end say. They are named within that end's namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ruling {
+pub enum PolicyDecision {
     /// None is for it.
     Open,
     /// This one allows the connection.
@@ -58,16 +58,16 @@ pub enum Ruling {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
     /// The client's.
-    pub egress: Ruling,
+    pub egress: PolicyDecision,
     /// The server's.
-    pub ingress: Ruling,
+    pub ingress: PolicyDecision,
 }
 
 impl Verdict {
     /// Whether the connection is opened.
     #[must_use]
     pub fn passes(&self) -> bool {
-        ![&self.egress, &self.ingress].iter().any(|it| matches!(it, Ruling::Denied(_)))
+        ![&self.egress, &self.ingress].iter().any(|it| matches!(it, PolicyDecision::Denied(_)))
     }
 }
 
@@ -75,16 +75,16 @@ impl Verdict {
 #[must_use]
 pub fn judge(
     policies: &[Policy],
-    client: &Party,
-    server: &Party,
+    client: &ConnectionEnd,
+    server: &ConnectionEnd,
     protocol: Protocol,
     port: u16,
 ) -> Verdict {
-    let ruling = |own: &Party, other: &Party, direction| {
+    let ruling = |own: &ConnectionEnd, other: &ConnectionEnd, direction| {
         // Nothing keeps a pod from itself.
         let Some(pod) = own.identity().filter(|_| own.is_subject && own.address != other.address)
         else {
-            return Ruling::Open;
+            return PolicyDecision::Open;
         };
         let peer = other.pod.as_ref().map(|(identity, labels)| (identity, labels));
         let allows = |rule: &Rule| {
@@ -94,13 +94,13 @@ pub fn judge(
         for policy in policies {
             match policy.rules_for(pod, direction) {
                 Some(rules) if rules.iter().any(allows) => {
-                    return Ruling::Allowed(policy.name.clone());
+                    return PolicyDecision::Allowed(policy.name.clone());
                 }
                 Some(_) => isolating.push(policy.name.clone()),
                 None => {}
             }
         }
-        if isolating.is_empty() { Ruling::Open } else { Ruling::Denied(isolating) }
+        if isolating.is_empty() { PolicyDecision::Open } else { PolicyDecision::Denied(isolating) }
     };
     Verdict {
         egress: ruling(client, server, Direction::Egress),
@@ -119,7 +119,7 @@ mod tests {
         let pod = |app: &str, last: u8| {
             let pod = json!({"metadata": {"namespace": "shop", "labels": {"app": app}},
                 "spec": {"containers": [{"ports": [{"name": "sql", "containerPort": 5432}]}]}});
-            Party::pod(&pod, &json!({}), IpAddr::from([10, 244, 0, last]))
+            ConnectionEnd::pod(&pod, &json!({}), IpAddr::from([10, 244, 0, last]))
         };
         let policy = |name: &str, rules: Value| {
             let spec = json!({"policyTypes": ["Ingress"], "ingress": rules});
@@ -127,11 +127,15 @@ mod tests {
         };
         let web = json!([{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}], "ports": [{"port": "sql"}]}]);
         let policies = [policy("nobody", json!([])), policy("web", web)];
-        let ask =
-            |client: &Party, port| judge(&policies, client, &pod("db", 2), Protocol::Tcp, port);
-        let allowed = Verdict { egress: Ruling::Open, ingress: Ruling::Allowed("web".into()) };
+        let ask = |client: &ConnectionEnd, port| {
+            judge(&policies, client, &pod("db", 2), Protocol::Tcp, port)
+        };
+        let allowed = Verdict {
+            egress: PolicyDecision::Open,
+            ingress: PolicyDecision::Allowed("web".into()),
+        };
         assert_eq!(ask(&pod("web", 3), 5432), allowed);
-        let denied = Ruling::Denied(vec!["nobody".into(), "web".into()]);
+        let denied = PolicyDecision::Denied(vec!["nobody".into(), "web".into()]);
         assert_eq!(ask(&pod("web", 3), 80).ingress, denied);
         assert_eq!(ask(&pod("job", 4), 5432).ingress, denied);
         assert!(ask(&pod("db", 2), 80).passes());

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use podium_limits::{Bounds, Strangers};
+use podium_limits::{QuotaLimits, UnauthenticatedPool};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 /// A voter that does not answer within this is passed over.
 const CONNECT: Duration = Duration::from_secs(2);
 /// Each costs two sockets and their buffers: some 20 kB, and two descriptors.
-const CONNECTIONS: Bounds = Bounds { all: 256, each: 64 };
+const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
 /// After an error of accept: for a connection that was closed to be gone.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Errors of accept come by the thousand, and are said once in this time.
@@ -34,7 +34,7 @@ pub async fn run(
 ) -> ! {
     let voters = Arc::new(voters);
     let turn = Arc::new(AtomicUsize::new(0));
-    let clients = Strangers::new(CONNECTIONS);
+    let clients = UnauthenticatedPool::new(CONNECTIONS);
     let mut complained: Option<Instant> = None;
     loop {
         let (mut client, from) = match listener.accept().await {

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_dns::{Names, Observed, Server, Upstreams, Zone};
+use podium_dns::{DnsResolver, DnsStats, Server, Upstreams, Zone};
 use podium_link::Cidr;
 use podium_node_common::quarantine;
 use podium_store::{Revision, StoreHandle};
@@ -20,11 +20,11 @@ use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr::POD_CIDR;
 use podium_types::kinds::podium::stub_domain;
 use podium_types::object::{annotation, list_at};
-use podium_uplink::follow::{Follower, Id, take};
+use podium_uplink::informer::{Id, Informer, take};
 use serde_json::Value;
 use tokio::sync::watch;
 
-use self::index::Catalogue;
+use self::index::DnsIndex;
 use crate::ip_families;
 
 const DOMAIN: &str = "cluster.local";
@@ -37,9 +37,9 @@ pub fn start(
     store: Arc<dyn StoreHandle>,
     (address, pods): (Ipv4Addr, Cidr),
     nameservers: watch::Receiver<Vec<IpAddr>>,
-    observed: Arc<Observed>,
+    observed: Arc<DnsStats>,
 ) {
-    let names = Names::new(Zone::new(DOMAIN, &[address.into()]), observed);
+    let names = DnsResolver::new(Zone::new(DOMAIN, &[address.into()]), observed);
     tokio::spawn(keep(store, names.clone(), pods, nameservers));
     tokio::spawn(serve(SocketAddr::from((address, PORT)), names));
 }
@@ -47,18 +47,18 @@ pub fn start(
 /// Keeps the zone and the upstreams as the store and the machine say.
 async fn keep(
     store: Arc<dyn StoreHandle>,
-    names: Names,
+    names: DnsResolver,
     pods: Cidr,
     mut nameservers: watch::Receiver<Vec<IpAddr>>,
 ) -> ! {
-    let follow = |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
+    let follow = |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
     let mut services = follow(resources::SERVICES);
     let mut slices = follow(resources::ENDPOINT_SLICES);
     let mut ranges = follow(resources::SERVICE_CIDRS);
     let mut networks_of_pods = follow(resources::POD_NETWORKS);
     let mut stubs = follow(resources::STUB_DOMAINS);
     let (mut catalogue, mut known_ranges, mut known_stubs) =
-        (Catalogue::default(), BTreeMap::new(), BTreeMap::new());
+        (DnsIndex::default(), BTreeMap::new(), BTreeMap::new());
     names.forward_to(&upstreams(&nameservers.borrow_and_update(), &known_stubs));
     let (mut first, mut is_whole) = (Revision::ZERO, false);
     loop {
@@ -96,12 +96,12 @@ async fn keep(
 }
 
 /// Addresses of these are asked of nobody else.
-fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr, names: &Names) {
+fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr, names: &DnsResolver) {
     let all = known.values().flatten().chain([&pods]);
     names.zone().set_ranges(all.map(|it| (it.address, it.prefix_length)).collect());
 }
 
-fn rename(touched: &BTreeSet<Id>, catalogue: &Catalogue, names: &Names) {
+fn rename(touched: &BTreeSet<Id>, catalogue: &DnsIndex, names: &DnsResolver) {
     for id in touched {
         let key = ObjectKey::new(resources::SERVICES, &id.0, &id.1);
         match quarantine::attempt("dns", key, || catalogue.names(id)).flatten() {
@@ -124,7 +124,7 @@ fn upstreams(machine: &[IpAddr], stubs: &BTreeMap<Id, Vec<SocketAddr>>) -> Upstr
     }
 }
 
-async fn serve(address: SocketAddr, names: Names) -> ! {
+async fn serve(address: SocketAddr, names: DnsResolver) -> ! {
     loop {
         let served = async { Server::bind(&[address], names.clone()).await?.run().await };
         if let Err(error) = served.await {

@@ -19,19 +19,19 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::future::select_all;
-use podium_api::seams::Clock;
+use podium_api::host_traits::Clock;
 use podium_gateway::table::{Endpoints, Table};
-use podium_gateway_routes::{Checked, ServicePort, Translation, translate};
+use podium_gateway_routes::{CertificateCache, ServicePort, Translation, translate};
 use podium_node_common::quarantine;
-use podium_store::{Standing, StoreHandle};
+use podium_store::{LeaderState, StoreHandle};
 use podium_types::ObjectKey;
 use podium_types::gateway::{CHARTERING, WITH_SECRETS};
-use podium_uplink::follow::{Follower, News};
-use podium_uplink::withdrawal::Progress;
+use podium_uplink::endpoint_draining::DrainProgress;
+use podium_uplink::informer::{Informer, InformerEvent};
 
 use process::Process;
 use status_writer::Leader;
-use store_reader::{Read, Reading, Slices};
+use store_reader::{ReadSet, Slices, TrackingReader};
 
 /// All objects.
 const ROOT: &str = "/registry/";
@@ -40,7 +40,7 @@ const ROOT: &str = "/registry/";
 pub struct Gateway {
     pub store: Arc<dyn StoreHandle>,
     pub clock: Arc<dyn Clock>,
-    pub progress: Arc<Progress>,
+    pub progress: Arc<DrainProgress>,
     pub process: Process,
     /// None on a worker.
     pub leader: Option<Leader>,
@@ -48,11 +48,11 @@ pub struct Gateway {
 
 /// What is kept of a translation.
 #[derive(Default)]
-struct Served {
+struct AppliedRoutes {
     is_in_use: bool,
     backends: BTreeMap<String, ServicePort>,
-    read: Read,
-    checked: Checked,
+    read: ReadSet,
+    checked: CertificateCache,
 }
 
 impl Gateway {
@@ -72,12 +72,12 @@ impl Gateway {
 
     /// Returns when there is something to serve.
     async fn rest(&mut self) {
-        let follow = |of| Follower::new(Arc::clone(&self.store), ObjectKey::prefix(of, None));
+        let follow = |of| Informer::new(Arc::clone(&self.store), ObjectKey::prefix(of, None));
         let kinds = (WITH_SECRETS, CHARTERING);
-        let mut kinds: Vec<Follower> = kinds.0.iter().chain(&kinds.1).map(follow).collect();
+        let mut kinds: Vec<Informer> = kinds.0.iter().chain(&kinds.1).map(follow).collect();
         loop {
             let standing = self.store.standing();
-            let (served, _) = self.translate(Checked::default(), standing).await;
+            let (served, _) = self.translate(CertificateCache::default(), standing).await;
             if served.is_in_use {
                 return;
             }
@@ -92,17 +92,17 @@ impl Gateway {
 
     /// Returns when there is nothing any more.
     async fn serve(&mut self) {
-        let mut all = Follower::new(Arc::clone(&self.store), ROOT.to_owned());
-        let (mut served, mut slices) = (Served::default(), Slices::default());
+        let mut all = Informer::new(Arc::clone(&self.store), ROOT.to_owned());
+        let (mut served, mut slices) = (AppliedRoutes::default(), Slices::default());
         let (mut news, mut standing) = (Some(all.next().await), self.store.standing());
         loop {
             let revision = all.progress();
             let touched = news.as_ref().map(|news| slices.observe(news)).unwrap_or_default();
             let is_stale = match &news {
-                Some(News::Changes(events)) => {
+                Some(InformerEvent::Changes(events)) => {
                     events.iter().any(|it| served.read.includes(&it.key))
                 }
-                Some(News::All(_)) | None => true,
+                Some(InformerEvent::All(_)) | None => true,
             };
             if is_stale {
                 standing = self.store.standing();
@@ -130,19 +130,28 @@ impl Gateway {
     }
 
     /// Aside, as it reads all routes and may check keys. What the leader is to write is handed to it.
-    async fn translate(&self, mut checked: Checked, standing: Standing) -> (Served, Table) {
+    async fn translate(
+        &self,
+        mut checked: CertificateCache,
+        standing: LeaderState,
+    ) -> (AppliedRoutes, Table) {
         let (view, now) = (self.store.local(), self.clock.now().wall);
         let leader = self.leader.clone().filter(|_| standing.leads);
         let work = move || {
             let (served, table, plan) = panic_containment::isolate(&view, |hidden| {
-                let reading = Reading::new(&view, None).without(hidden);
+                let reading = TrackingReader::new(&view, None).without(hidden);
                 // A panic drops the cache, which may be half updated.
                 let mut cache = std::mem::take(&mut checked);
                 let Translation { table, backends, is_in_use, findings } =
                     translate(&reading, &mut cache);
                 let plan = leader.is_some().then(|| findings.plan(&reading, now));
                 (
-                    Served { is_in_use, backends, read: reading.into_read(), checked: cache },
+                    AppliedRoutes {
+                        is_in_use,
+                        backends,
+                        read: reading.into_read(),
+                        checked: cache,
+                    },
                     table,
                     plan,
                 )
@@ -161,12 +170,12 @@ impl Gateway {
 
     fn endpoints(
         &self,
-        served: &Served,
+        served: &AppliedRoutes,
         slices: &Slices,
         of: impl Fn(&ObjectKey) -> bool,
     ) -> Endpoints {
         let view = self.store.local();
-        let reading = Reading::new(&view, Some(slices));
+        let reading = TrackingReader::new(&view, Some(slices));
         let chosen = served.backends.iter().filter(|(_, port)| of(&port.service));
         let endpoints = |port: &ServicePort| {
             quarantine::attempt(panic_containment::COMPONENT, port.service.clone(), || {
@@ -178,7 +187,7 @@ impl Gateway {
 }
 
 /// Returns when statuses are to be planned though no object has changed.
-async fn is_due(store: &dyn StoreHandle, leader: Option<&Leader>, standing: Standing) {
+async fn is_due(store: &dyn StoreHandle, leader: Option<&Leader>, standing: LeaderState) {
     let Some(leader) = leader else { return std::future::pending().await };
     tokio::select! {
         _ = store.standing_other_than(standing) => {}

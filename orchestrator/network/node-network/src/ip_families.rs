@@ -12,20 +12,20 @@ use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr;
 use podium_types::kinds::podium::pod_network;
 use podium_types::{ObjectKey, cidr};
-use podium_uplink::follow::Follower;
+use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
 
 /// Ranges of both families, those of IPv4 first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Families {
+pub struct ClusterCidrs {
     pub cluster_pods: Vec<Cidr>,
     pub node_pods: Vec<Cidr>,
     /// The config's, and those of all ServiceCIDRs.
     pub services: Vec<Cidr>,
 }
 
-impl Families {
+impl ClusterCidrs {
     /// Whether they have each family that the cluster has in this view, and all its pods' addresses.
     pub(crate) fn have_all_of(&self, view: &View) -> bool {
         let has_families = match self.node_pods[..] {
@@ -55,18 +55,18 @@ impl Families {
 }
 
 /// The receiver has the ranges that there are now, and then every change.
-pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receiver<Families> {
-    let (sender, receiver) = watch::channel(Families::seen(ipv4, &store.local()));
-    let mut ranges = Follower::new(Arc::clone(&store), prefix());
+pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receiver<ClusterCidrs> {
+    let (sender, receiver) = watch::channel(ClusterCidrs::seen(ipv4, &store.local()));
+    let mut ranges = Informer::new(Arc::clone(&store), prefix());
     let mut networks =
-        Follower::new(Arc::clone(&store), ObjectKey::prefix(&resources::POD_NETWORKS, None));
+        Informer::new(Arc::clone(&store), ObjectKey::prefix(&resources::POD_NETWORKS, None));
     tokio::spawn(async move {
         while !sender.is_closed() {
             tokio::select! {
                 _ = ranges.next() => {}
                 _ = networks.next() => {}
             }
-            let now = Families::seen(ipv4, &store.local());
+            let now = ClusterCidrs::seen(ipv4, &store.local());
             sender.send_if_modified(|known| std::mem::replace(known, now) != *known);
         }
     });
@@ -122,16 +122,16 @@ mod tests {
             dns: None,
         };
         let mut objects = vec![json!({"spec": {"cidrs": ["10.96.0.0/16"]}})];
-        assert_eq!(Families::of(ipv4, &objects).node_pods, [ipv4.node_pods]);
+        assert_eq!(ClusterCidrs::of(ipv4, &objects).node_pods, [ipv4.node_pods]);
         objects.push(json!({
             "metadata": {"annotations": {"podium.dev/pod-cidr": "fd00:244::/64"}},
             "spec": {"cidrs": ["fd00:96::/112"]},
         }));
-        let expected = Families {
+        let expected = ClusterCidrs {
             cluster_pods: vec![ipv4.cluster_pods, cidr("fd00:244::/64")],
             node_pods: vec![ipv4.node_pods, cidr("fd00:244::af4:100/120")],
             services: vec![ipv4.services, cidr("fd00:96::/112")],
         };
-        assert_eq!(Families::of(ipv4, &objects), expected);
+        assert_eq!(ClusterCidrs::of(ipv4, &objects), expected);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! While the cluster has no Announcement and no BGPPeer, this is three watches: no timer, no socket and no offer.
 //!
-//! Deliberately elsewhere: who is chosen (`podium_controllers::balancer`), the protocols (`podium_announce`), and where the packets go
+//! Deliberately elsewhere: who is chosen (`podium_controllers::load_balancer`), the protocols (`podium_announce`), and where the packets go
 //! ([`crate::service_proxy`]).
 
 mod bgp_sessions;
@@ -17,36 +17,38 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Fuse, FusedFuture as _};
-use podium_announce::link::{Drawn, LOOK, LinkError, Responder};
-use podium_announce::standing::{Standing, silence_of_most};
+use podium_announce::layer2::{AnnouncedAddresses, LOOK, LinkError, Responder};
+use podium_announce::quorum_contact::{QuorumContact, silence_of_most};
 use podium_api::client::SharedClient;
 use podium_link::netlink::Link;
 use podium_store::StoreHandle;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::address_pool::Announce;
-use podium_types::kinds::podium::announcement::{Announcement, AnnouncementSpec, OFFER, Offer};
+use podium_types::kinds::podium::address_pool::AnnounceMode;
+use podium_types::kinds::podium::announcement::{
+    AnnounceCapabilities, Announcement, AnnouncementSpec, OFFER,
+};
 use podium_types::kinds::podium::bgp_peer::BgpPeer;
 use podium_types::{ObjectKey, Step};
-use podium_uplink::directory::Directory;
-use podium_uplink::follow::{Follower, Id, News, objects, take};
-use podium_uplink::heartbeat::Board;
+use podium_uplink::heartbeat::HeartbeatTable;
+use podium_uplink::informer::{Id, Informer, InformerEvent, objects, take};
+use podium_uplink::machine_directory::MachineDirectory;
 use serde_json::json;
 use tokio::sync::watch;
 
 use self::bgp_sessions::Routers;
-use self::fencing::Belief;
+use self::fencing::QuorumTracker;
 
 /// The addresses that this node is chosen for.
-type Mine = BTreeMap<IpAddr, AnnouncementSpec>;
+type AssignedAddresses = BTreeMap<IpAddr, AnnouncementSpec>;
 
 /// What announcing needs.
 pub struct Announcer {
     pub store: Arc<dyn StoreHandle>,
     pub client: SharedClient,
     /// The node's name, and whom it hears.
-    pub board: Arc<Board>,
-    pub directory: watch::Receiver<Directory>,
+    pub board: Arc<HeartbeatTable>,
+    pub directory: watch::Receiver<MachineDirectory>,
     /// The machine's own.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
     /// A machine that ends offers nothing.
@@ -57,7 +59,7 @@ pub struct Announcer {
 
 /// What the store says.
 #[derive(Default)]
-struct Known {
+struct AnnounceState {
     /// `None` until it has said anything.
     given: Option<BTreeMap<Id, Announcement>>,
     peers: BTreeMap<Id, BgpPeer>,
@@ -69,7 +71,7 @@ struct Known {
 struct Kernel {
     responder: Option<Responder>,
     /// What it was last told, and when.
-    told: Option<(Drawn, Standing, Duration)>,
+    told: Option<(AnnouncedAddresses, QuorumContact, Duration)>,
     /// `None` until it has been looked at.
     networks: Option<Vec<String>>,
     /// What it has last refused; said once.
@@ -80,13 +82,13 @@ impl Announcer {
     /// Never returns.
     pub fn run(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let follow = |prefix| Follower::new(Arc::clone(&self.store), prefix);
+            let follow = |prefix| Informer::new(Arc::clone(&self.store), prefix);
             let mut given = follow(ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
             let mut peers = follow(ObjectKey::prefix(&resources::BGP_PEERS, None));
             let mut nodes = follow(self.key().storage_key());
             let (began, timings) = (Instant::now(), self.board.timings());
-            let (mut known, mut kernel) = (Known::default(), Kernel::default());
-            let (mut belief, mut routers) = (Belief::new(timings), Routers::default());
+            let (mut known, mut kernel) = (AnnounceState::default(), Kernel::default());
+            let (mut belief, mut routers) = (QuorumTracker::new(timings), Routers::default());
             let (mut confirming, mut offering) = (Fuse::terminated(), Fuse::terminated());
             loop {
                 let (mine, now) = (known.mine(self.board.name()), began.elapsed());
@@ -98,10 +100,10 @@ impl Announcer {
                 if let Some(standing) = standing {
                     kernel.follow(drawn(&mine), standing, now).await;
                 }
-                routers.tell(&mine, standing != Some(Standing::Sure));
+                routers.tell(&mine, standing != Some(QuorumContact::Sure));
                 routers.follow(&known.peers, &known.node, &self.addresses.borrow());
                 let offer = self.offer(&known, &kernel, &routers);
-                let is_offered = offer == Offer::of(&known.node.metadata);
+                let is_offered = offer == AnnounceCapabilities::of(&known.node.metadata);
                 if !is_offered && kernel.networks.is_some() && offering.is_terminated() {
                     offering = self.write(&known.node, offer).fuse();
                 }
@@ -132,7 +134,7 @@ impl Announcer {
     }
 
     /// Asks the voters whether these are still this node's. A no takes its time, so that they are not asked again at once.
-    fn confirm(&self, mine: &Mine) -> BoxFuture<'static, bool> {
+    fn confirm(&self, mine: &AssignedAddresses) -> BoxFuture<'static, bool> {
         let (store, client) = (Arc::clone(&self.store), Arc::clone(&self.client));
         let (name, pause) = (json!(self.board.name()), self.board.timings().beat);
         let keys: Vec<ObjectKey> = mine.keys().copied().map(Announcement::key).collect();
@@ -150,14 +152,19 @@ impl Announcer {
         })
     }
 
-    fn offer(&self, known: &Known, kernel: &Kernel, routers: &Routers) -> Option<Offer> {
+    fn offer(
+        &self,
+        known: &AnnounceState,
+        kernel: &Kernel,
+        routers: &Routers,
+    ) -> Option<AnnounceCapabilities> {
         let networks = kernel.networks.clone().unwrap_or_default();
         (known.is_in_use() && self.ending.borrow().is_none())
-            .then(|| Offer { networks, sessions: routers.sessions() })
+            .then(|| AnnounceCapabilities { networks, sessions: routers.sessions() })
     }
 
     /// Writes the offer, and waits for the store to show it.
-    fn write(&self, node: &Node, offer: Option<Offer>) -> BoxFuture<'static, ()> {
+    fn write(&self, node: &Node, offer: Option<AnnounceCapabilities>) -> BoxFuture<'static, ()> {
         let annotations = json!({OFFER: offer.map(|offer| json!(offer).to_string())});
         let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
         let step = Step::Patch { key: self.key(), subresource: None, patch };
@@ -172,19 +179,19 @@ impl Announcer {
     }
 }
 
-impl Known {
+impl AnnounceState {
     fn is_in_use(&self) -> bool {
         !self.peers.is_empty() || self.given.as_ref().is_some_and(|given| !given.is_empty())
     }
 
-    fn mine(&self, name: &str) -> Mine {
+    fn mine(&self, name: &str) -> AssignedAddresses {
         let all = self.given.iter().flat_map(BTreeMap::values);
         let mine = all.filter(|given| given.spec.nodes.iter().any(|node| node == name));
         mine.filter_map(|given| Some((given.address()?, given.spec.clone()))).collect()
     }
 
     /// The news are of all nodes whose names begin with this one's.
-    fn take_node(&mut self, name: &str, news: &News) {
+    fn take_node(&mut self, name: &str, news: &InformerEvent) {
         for (_, node) in objects::<Node>(news).into_iter().filter(|(id, _)| id.1 == name) {
             self.node = node.unwrap_or_default();
         }
@@ -193,8 +200,8 @@ impl Known {
 
 impl Kernel {
     /// Tells it what is new, and the same again from time to time.
-    async fn follow(&mut self, drawn: Drawn, standing: Standing, now: Duration) {
-        let is_told = |(known, of, at): &(Drawn, Standing, Duration)| {
+    async fn follow(&mut self, drawn: AnnouncedAddresses, standing: QuorumContact, now: Duration) {
+        let is_told = |(known, of, at): &(AnnouncedAddresses, QuorumContact, Duration)| {
             *known == drawn && *of == standing && now < at.saturating_add(LOOK)
         };
         if self.told.as_ref().is_some_and(is_told) {
@@ -222,7 +229,9 @@ impl Kernel {
 
     /// Whether it is known to draw nothing.
     fn rests(&self) -> bool {
-        let is_empty = |(drawn, ..): &(Drawn, Standing, Duration)| *drawn == Drawn::default();
+        let is_empty = |(drawn, ..): &(AnnouncedAddresses, QuorumContact, Duration)| {
+            *drawn == AnnouncedAddresses::default()
+        };
         self.refusal.is_none() && self.told.as_ref().is_some_and(is_empty)
     }
 }
@@ -230,7 +239,7 @@ impl Kernel {
 /// The addresses of pools that are the API's, kept true.
 pub fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTreeSet<IpAddr>> {
     let (sender, receiver) = watch::channel(BTreeSet::new());
-    let mut follower = Follower::new(store, ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
+    let mut follower = Informer::new(store, ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
     tokio::spawn(async move {
         let mut given: BTreeMap<Id, Announcement> = BTreeMap::new();
         loop {
@@ -243,9 +252,12 @@ pub fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTreeSet<Ip
     receiver
 }
 
-fn drawn(mine: &Mine) -> Drawn {
+fn drawn(mine: &AssignedAddresses) -> AnnouncedAddresses {
     let by = |way| mine.iter().filter(move |(_, it)| it.announce == way).map(|(it, _)| *it);
-    Drawn { answered: by(Announce::Link).collect(), routed: by(Announce::Bgp).collect() }
+    AnnouncedAddresses {
+        answered: by(AnnounceMode::Link).collect(),
+        routed: by(AnnounceMode::Bgp).collect(),
+    }
 }
 
 /// Hardware, and what PID 1 stacks on it; not the links of pods, nor tunnels.

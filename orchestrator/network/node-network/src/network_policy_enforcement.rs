@@ -19,47 +19,47 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_dataplane::filter::{Filter, Surroundings};
+use podium_dataplane::network_policy::{NetworkRanges, PolicyFilter};
 use podium_dataplane::overlay::OverlayMode;
 use podium_dataplane::{Family, node_address};
-use podium_network_policy_rules::{Closed, Compiled, Compiler, Node, RULES_MAX};
+use podium_network_policy_rules::{CompiledRules, Compiler, DenyReason, Node, RULES_MAX};
 use podium_node_common::quarantine;
 use podium_store::{StoreHandle, View};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::ingress::GATEWAY_USER_ID;
-use podium_uplink::follow::Follower;
+use podium_uplink::informer::Informer;
 use tokio::sync::watch;
 
-use crate::ip_families::Families;
+use crate::ip_families::ClusterCidrs;
 use crate::overlay::caught_up;
 
-use cache::Sight;
-pub use pod_attachment::Filtered;
+use cache::PolicyCache;
+pub use pod_attachment::PolicyPodNetwork;
 
 /// The kernel's modules come while the node starts, and pods wait for this.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// A pod that has a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Attached {
+struct AttachedPod {
     /// Where the store has it; not known of one that an earlier node has attached.
     key: Option<String>,
     addresses: Vec<IpAddr>,
 }
 
 /// By the names of their links.
-type Links = BTreeMap<String, Attached>;
+type Links = BTreeMap<String, AttachedPod>;
 
 /// What the last look has come to for each link: the addresses that are open, or why none is.
-type Standing = BTreeMap<String, Result<Vec<IpAddr>, String>>;
+type EnforcementState = BTreeMap<String, Result<Vec<IpAddr>, String>>;
 
 /// What the loop needs.
-pub struct Following {
+pub struct PolicyContext {
     pub store: Arc<dyn StoreHandle>,
     /// This node's name.
     pub name: String,
-    pub families: watch::Receiver<Families>,
+    pub families: watch::Receiver<ClusterCidrs>,
     /// The machine's own addresses.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
     pub dns: IpAddr,
@@ -70,16 +70,16 @@ pub struct Following {
 
 /// Keeps the kernel's filter as the store says; never returns.
 async fn run(
-    mut following: Following,
+    mut following: PolicyContext,
     mut links: watch::Receiver<Links>,
-    standing: watch::Sender<Standing>,
+    standing: watch::Sender<EnforcementState>,
 ) -> ! {
     let store = Arc::clone(&following.store);
     let finds_pods = !links.borrow().is_empty();
     if finds_pods {
         caught_up(&*store).await;
     }
-    let follow = |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
+    let follow = |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
     let (mut policies, mut rosters) =
         (follow(resources::NETWORK_POLICIES), follow(resources::POD_ROSTERS));
     let (mut namespaces, mut machines) =
@@ -89,9 +89,9 @@ async fn run(
     policies.next().await;
     // Nor one without IPv6. The ranges are followed for as long as the node runs.
     let _ = following.families.wait_for(|known| known.have_all_of(&store.local())).await;
-    let mut keeper = Keeper::default();
+    let mut keeper = PolicyReconciler::default();
     loop {
-        let look = Look {
+        let look = ReconcileInputs {
             surroundings: following.surroundings(),
             name: following.name.clone(),
             links: links.borrow_and_update().clone(),
@@ -125,12 +125,12 @@ async fn run(
     }
 }
 
-impl Following {
-    fn surroundings(&mut self) -> Surroundings {
-        let Families { cluster_pods, node_pods, services } =
+impl PolicyContext {
+    fn surroundings(&mut self) -> NetworkRanges {
+        let ClusterCidrs { cluster_pods, node_pods, services } =
             self.families.borrow_and_update().clone();
         let (dns, overlay) = (self.dns, self.overlay.clone());
-        Surroundings {
+        NetworkRanges {
             node_pods,
             cluster_pods,
             services,
@@ -144,30 +144,30 @@ impl Following {
 const COMPONENT: &str = "network-policy";
 
 /// All that one look goes by.
-struct Look {
+struct ReconcileInputs {
     view: View,
     name: String,
     links: Links,
     addresses: Vec<IpAddr>,
-    surroundings: Surroundings,
+    surroundings: NetworkRanges,
     api_port: u16,
 }
 
 /// What stays between looks.
 #[derive(Default)]
-struct Keeper {
-    sight: Sight,
+struct PolicyReconciler {
+    sight: PolicyCache,
     compiler: Compiler,
-    filter: Option<Filter>,
+    filter: Option<PolicyFilter>,
     /// Why the kernel is not as it should be.
     refusal: Option<String>,
     /// The namespaces that are known to have too many rules.
     cut: Vec<String>,
 }
 
-impl Keeper {
+impl PolicyReconciler {
     /// After a panic the kernel keeps its rules, the caches are dropped, and no new pod starts until a pass succeeds.
-    fn look_contained(&mut self, look: &Look) -> Standing {
+    fn look_contained(&mut self, look: &ReconcileInputs) -> EnforcementState {
         let all = ObjectKey::new(resources::NETWORK_POLICIES, "", "");
         quarantine::attempt(COMPONENT, all, || self.look(look)).unwrap_or_else(|| {
             let why = "NetworkPolicy enforcement panicked".to_owned();
@@ -177,7 +177,7 @@ impl Keeper {
     }
 
     /// Blocks.
-    fn look(&mut self, look: &Look) -> Standing {
+    fn look(&mut self, look: &ReconcileInputs) -> EnforcementState {
         let pods = self.sight.refresh(look);
         let own: Vec<IpAddr> =
             look.surroundings.node_pods.iter().copied().map(node_address).collect();
@@ -196,19 +196,25 @@ impl Keeper {
             None => tracing::info!("the filter is as it should be"),
         }
         self.refusal = refusal;
-        let standing =
-            |link: &String, attached: &Attached| match (&self.refusal, compiled.closed.get(link)) {
-                (Some(refusal), _) => Err(refusal.clone()),
-                (None, Some(Closed::Unknown)) => Err("the node does not know the pod".to_owned()),
-                (None, Some(Closed::Inherited(address))) => Err(format!(
-                    "other nodes still take its address {address} for an earlier pod's"
-                )),
-                (None, None) => Ok(attached.addresses.clone()),
-            };
+        let standing = |link: &String, attached: &AttachedPod| match (
+            &self.refusal,
+            compiled.closed.get(link),
+        ) {
+            (Some(refusal), _) => Err(refusal.clone()),
+            (None, Some(DenyReason::Unknown)) => Err("the node does not know the pod".to_owned()),
+            (None, Some(DenyReason::Inherited(address))) => {
+                Err(format!("other nodes still take its address {address} for an earlier pod's"))
+            }
+            (None, None) => Ok(attached.addresses.clone()),
+        };
         look.links.iter().map(|(link, attached)| (link.clone(), standing(link, attached))).collect()
     }
 
-    fn apply(&mut self, surroundings: &Surroundings, compiled: &Compiled) -> anyhow::Result<()> {
+    fn apply(
+        &mut self,
+        surroundings: &NetworkRanges,
+        compiled: &CompiledRules,
+    ) -> anyhow::Result<()> {
         // After a start, the ranges of IPv6 are known a moment later than the pods that have such addresses.
         let has_range = |it: &IpAddr| {
             surroundings.node_pods.iter().any(|range| Family::of(range.address) == Family::of(*it))
@@ -219,7 +225,7 @@ impl Keeper {
         );
         let filter = match &mut self.filter {
             Some(filter) => filter,
-            none => none.insert(Filter::open()?),
+            none => none.insert(PolicyFilter::open()?),
         };
         Ok(filter.apply(surroundings, &compiled.rules)?)
     }

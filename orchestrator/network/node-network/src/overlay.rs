@@ -13,7 +13,7 @@
 //! Pods get the largest packet that passes between all machines: each says in its Machine where it has found a limit
 //! (`podium_node_health::problem_detector`). A machine behind NAT is reached through the tunnel that it keeps open, by its peers' sessions too.
 //!
-//! The key that others encrypt to is made once and kept on STATE; [`Published`] is what the Machine object says of it.
+//! The key that others encrypt to is made once and kept on STATE; [`OverlayEndpoint`] is what the Machine object says of it.
 
 mod peers;
 
@@ -27,18 +27,18 @@ use anyhow::{Context as _, anyhow};
 use futures::future::BoxFuture;
 use podium_dataplane::FamilyConfig;
 use podium_dataplane::overlay::{Overlay, OverlayConfig, OverlayMode, PrivateKey};
-use podium_init::config::Overlay as Wanted;
+use podium_init::config::Overlay as ConfiguredOverlay;
 use podium_link::Cidr;
 use podium_link::netlink::LinkWatch;
 use podium_node_common::atomic_file;
 use podium_store::{Revision, Role, StoreError, StoreHandle};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_uplink::follow::Follower;
+use podium_uplink::informer::Informer;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
-use crate::ip_families::{self, Families};
+use crate::ip_families::{self, ClusterCidrs};
 use crate::overlay::peers::{Peers, Table};
 use crate::pod_network::SharedDataplane;
 
@@ -52,11 +52,11 @@ const SETTLE: Duration = Duration::from_millis(200);
 const KEY_FILE: &str = "overlay.key";
 
 /// How this node reaches others' pods, with the key in `identity`, which is made if it is not there.
-pub fn mode(wanted: Wanted, identity: &Path) -> anyhow::Result<OverlayMode> {
+pub fn mode(wanted: ConfiguredOverlay, identity: &Path) -> anyhow::Result<OverlayMode> {
     Ok(match wanted {
-        Wanted::WireGuard => OverlayMode::WireGuard(key(&identity.join(KEY_FILE))?),
-        Wanted::Vxlan => OverlayMode::Vxlan,
-        Wanted::Routes => OverlayMode::Routes,
+        ConfiguredOverlay::WireGuard => OverlayMode::WireGuard(key(&identity.join(KEY_FILE))?),
+        ConfiguredOverlay::Vxlan => OverlayMode::Vxlan,
+        ConfiguredOverlay::Routes => OverlayMode::Routes,
     })
 }
 
@@ -75,12 +75,12 @@ fn key(file: &Path) -> anyhow::Result<PrivateKey> {
 
 /// What a Machine's spec says so that others reach its pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Published {
+pub struct OverlayEndpoint {
     public_key: Option<String>,
     port: Option<u16>,
 }
 
-impl Published {
+impl OverlayEndpoint {
     /// Of a node in this mode.
     pub fn new(mode: &OverlayMode) -> Self {
         let public_key = match mode {
@@ -117,7 +117,7 @@ impl Published {
 }
 
 /// What the loop needs.
-pub struct Following {
+pub struct OverlayContext {
     pub store: Arc<dyn StoreHandle>,
     /// This node's name.
     pub name: String,
@@ -125,7 +125,7 @@ pub struct Following {
     pub dataplane: SharedDataplane,
     /// The machine's own addresses, the one that others reach first.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    pub families: watch::Receiver<Families>,
+    pub families: watch::Receiver<ClusterCidrs>,
     /// Told of the ways to machines behind NAT.
     pub machines: Arc<podium_peer::Peers>,
     /// Told whether this kernel has what it takes. That it refuses what a single machine says of itself is another matter.
@@ -133,12 +133,12 @@ pub struct Following {
 }
 
 /// Keeps the kernel's ways to other nodes as the store says; never returns.
-pub fn run(mut following: Following) -> BoxFuture<'static, ()> {
+pub fn run(mut following: OverlayContext) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (overlay, mut links) = open(&following.config).await;
         caught_up(&*following.store).await;
         let follow = |resource| {
-            Follower::new(Arc::clone(&following.store), ObjectKey::prefix(&resource, None))
+            Informer::new(Arc::clone(&following.store), ObjectKey::prefix(&resource, None))
         };
         let (mut machines, mut nodes) = (follow(resources::MACHINES), follow(resources::NODES));
         let (mut has_machines, mut has_nodes) = (false, false);
@@ -305,23 +305,26 @@ mod tests {
     #[test]
     fn a_key_is_made_once() {
         let folder = tempfile::tempdir().expect("a folder");
-        let made = mode(Wanted::WireGuard, folder.path()).expect("made");
-        assert_eq!(mode(Wanted::WireGuard, folder.path()).expect("read"), made);
+        let made = mode(ConfiguredOverlay::WireGuard, folder.path()).expect("made");
+        assert_eq!(mode(ConfiguredOverlay::WireGuard, folder.path()).expect("read"), made);
         std::fs::write(folder.path().join(KEY_FILE), "nonsense").expect("write");
-        let error = mode(Wanted::WireGuard, folder.path()).expect_err("no key");
+        let error = mode(ConfiguredOverlay::WireGuard, folder.path()).expect_err("no key");
         assert!(format!("{error:#}").contains(KEY_FILE), "{error:#}");
     }
 
     #[test]
     fn no_key_is_made_for_what_is_not_encrypted() {
         let folder = tempfile::tempdir().expect("a folder");
-        assert_eq!(mode(Wanted::Vxlan, folder.path()).expect("a mode"), OverlayMode::Vxlan);
+        assert_eq!(
+            mode(ConfiguredOverlay::Vxlan, folder.path()).expect("a mode"),
+            OverlayMode::Vxlan
+        );
         assert_eq!(std::fs::read_dir(folder.path()).expect("the folder").count(), 0);
     }
 
     #[test]
     fn what_is_published_follows_the_address_and_leaves_other_fields_alone() {
-        let published = Published::new(&OverlayMode::Vxlan);
+        let published = OverlayEndpoint::new(&OverlayMode::Vxlan);
         let mut spec = Map::from_iter([
             ("identityKey".to_owned(), json!("k")),
             ("publicKey".to_owned(), json!("of another mode")),

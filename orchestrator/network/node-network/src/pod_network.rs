@@ -21,7 +21,7 @@ use podium_node_common::atomic_file;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_uplink::withdrawal::{self, Progress};
+use podium_uplink::endpoint_draining::{self, DrainProgress};
 use serde::{Deserialize, Serialize};
 
 use crate::ip_families;
@@ -128,7 +128,7 @@ pub struct Network {
     file: PathBuf,
     addresses: Arc<Mutex<Addresses>>,
     store: Arc<dyn StoreHandle>,
-    progress: Arc<Progress>,
+    progress: Arc<DrainProgress>,
 }
 
 impl Network {
@@ -138,7 +138,7 @@ impl Network {
         dataplane: SharedDataplane,
         range: Cidr,
         file: PathBuf,
-        (store, progress): (Arc<dyn StoreHandle>, Arc<Progress>),
+        (store, progress): (Arc<dyn StoreHandle>, Arc<DrainProgress>),
     ) -> anyhow::Result<Self> {
         bounds(range)?;
         let mut addresses = Addresses::read(&file);
@@ -253,7 +253,12 @@ impl PodNetwork for Network {
 
     fn withdrawn<'a>(&'a self, pod: &'a PodRef) -> BoxFuture<'a, ()> {
         let key = ObjectKey::new(resources::PODS, pod.namespace.clone(), pod.name.clone());
-        Box::pin(withdrawal::withdrawn(Arc::clone(&self.store), &self.progress, key, &pod.uid))
+        Box::pin(endpoint_draining::withdrawn(
+            Arc::clone(&self.store),
+            &self.progress,
+            key,
+            &pod.uid,
+        ))
     }
 }
 

@@ -28,22 +28,22 @@ use podium_dataplane::{Dataplane, DataplaneError};
 use podium_store::{Revision, StoreHandle};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_uplink::follow::{Follower, first_known};
-use podium_uplink::withdrawal::Progress;
+use podium_uplink::endpoint_draining::DrainProgress;
+use podium_uplink::informer::{Informer, first_known};
 use tokio::sync::watch;
 
 pub use self::entries::ThisNode;
 use self::health_check_node_port::HealthPorts;
-use self::index::Catalogue;
+use self::index::ServiceIndex;
 use self::sctp::Sctp;
-use crate::ip_families::Families;
+use crate::ip_families::ClusterCidrs;
 use crate::pod_network::SharedDataplane;
 
 /// The kernel refuses only for lack of memory, or because of a bug; both may pass.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// What changes about a node while it runs: the machine's addresses, and the cluster's ranges.
-pub type Surroundings = (watch::Receiver<Vec<IpAddr>>, watch::Receiver<Families>);
+pub type NodeNetwork = (watch::Receiver<Vec<IpAddr>>, watch::Receiver<ClusterCidrs>);
 
 /// The revision from which on the store here is not older than what an earlier node programmed, and told the voters: a worker's
 /// mirror is empty until a voter has told it the whole, and a replica may be behind. Where nobody leads it is taken as it is.
@@ -57,19 +57,19 @@ async fn catch_up(store: &dyn StoreHandle) -> Revision {
 pub fn run(
     store: Arc<dyn StoreHandle>,
     here: ThisNode,
-    (mut addresses, mut families): Surroundings,
+    (mut addresses, mut families): NodeNetwork,
     dataplane: SharedDataplane,
-    progress: Arc<Progress>,
+    progress: Arc<DrainProgress>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (mut sctp, mut health) = (Sctp::new(&here.name), HealthPorts::new());
-        let mut catalogue = Catalogue::new(here);
+        let mut catalogue = ServiceIndex::new(here);
         catalogue.change_here(|here| {
             here.addresses.clone_from(&addresses.borrow_and_update());
             here.set_ranges(&families.borrow_and_update());
         });
         let follow =
-            |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
+            |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
         let (mut services, mut slices) =
             (follow(resources::SERVICES), follow(resources::ENDPOINT_SLICES));
         let (mut pods, mut nodes) = (follow(resources::PODS), follow(resources::NODES));

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use podium_pod_lifecycle::{
-    ContainerRecord, Instance, InstanceState, PodRecord, PodRecordV1, Remains, Sandbox,
+    ContainerRecord, Instance, InstanceState, PodRecord, PodRecordV1, RecoveredState, Sandbox,
 };
 use podium_shim_protocol::{self as protocol};
 use podium_types::k8s::api::core::v1::Pod;
@@ -19,13 +19,13 @@ use crate::cgroup;
 use crate::config::AgentConfig;
 use crate::host::Host;
 use crate::interface::PodRef;
-use crate::pod::runtime::{PodRuntime, Running};
+use crate::pod::runtime::{PodRuntime, RunningSandbox};
 use crate::records;
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, Subscription};
 
 /// One pod as it was found.
-pub(crate) struct Found {
+pub(crate) struct RecoveredPod {
     pub(crate) record: Option<PodRecord>,
     /// How its shim is, and its changes from then on; `None` if there is none that answers.
     pub(crate) shim: Option<(protocol::PodStatus, Subscription)>,
@@ -34,7 +34,7 @@ pub(crate) struct Found {
 }
 
 /// Looks for everything that is left of pods.
-pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, Found>> {
+pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, RecoveredPod>> {
     let mut records: BTreeMap<_, _> = records::scan(&config.state_dir)?.into_iter().collect();
     let shims = folders(&config.run_dir)?;
     let uids: BTreeSet<String> = records.keys().chain(&shims).cloned().collect();
@@ -50,7 +50,7 @@ pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, Fo
             }
         };
         let record = records.remove(&uid).flatten();
-        found.insert(uid, Found { record, shim, this_boot });
+        found.insert(uid, RecoveredPod { record, shim, this_boot });
     }
     Ok(found)
 }
@@ -71,16 +71,16 @@ pub(crate) fn take_over(
     host: &Arc<Host>,
     uid: &str,
     pod: Option<Arc<Pod>>,
-    found: Found,
-) -> (Arc<PodRuntime>, Remains, Option<Subscription>) {
+    found: RecoveredPod,
+) -> (Arc<PodRuntime>, RecoveredState, Option<Subscription>) {
     let record = found.record.clone().unwrap_or_else(|| blank_record(uid, pod.as_deref()));
     let pod = pod.unwrap_or_else(|| Arc::new(record.object()));
     let PodRecordV1 { addresses, containers, .. } = record.clone().into_latest();
     let images = containers.into_iter().filter_map(|(name, it)| Some((name, it.image?.id)));
     let shim_pid = found.shim.as_ref().map(|(status, _)| status.pid);
-    let running = Running { addresses, shim_pid, image_ids: images.collect() };
+    let running = RunningSandbox { addresses, shim_pid, image_ids: images.collect() };
     let runtime = Arc::new(PodRuntime::new(Arc::clone(host), pod, running));
-    let found = Found { record: Some(record.clone()), ..found };
+    let found = RecoveredPod { record: Some(record.clone()), ..found };
     let sandbox = sandbox_of(&runtime, &found);
     (runtime, (record, sandbox), found.shim.map(|(_, subscription)| subscription))
 }
@@ -93,7 +93,7 @@ fn blank_record(uid: &str, pod: Option<&Pod>) -> PodRecord {
 }
 
 /// The sandbox in the words of the pod's lifecycle; `None` means that its boot is over.
-fn sandbox_of(runtime: &PodRuntime, found: &Found) -> Option<Sandbox> {
+fn sandbox_of(runtime: &PodRuntime, found: &RecoveredPod) -> Option<Sandbox> {
     if let Some((status, _)) = &found.shim {
         let instances = status.containers.iter().map(|container| {
             let instance =

@@ -7,19 +7,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use podium_pod_lifecycle::{Instance, NodePods, Refusal};
+use podium_pod_lifecycle::{Instance, NodePods, Rejection};
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kind::resources;
-use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use crate::adopt::{self, Found};
+use crate::adopt::{self, RecoveredPod};
 use crate::certificates;
 use crate::cgroup;
-use crate::claims::driver::DriverError;
 use crate::config::AgentConfig;
 use crate::evictions;
 use crate::host::{AgentEnv, Host};
@@ -30,12 +29,13 @@ use crate::node::{self, Capacity, NodeFacts};
 use crate::pod::runtime::PodRuntime;
 use crate::pod::spec;
 use crate::pods::Pods;
-use crate::ports;
+use crate::port_forward;
 use crate::sandbox::describe;
+use crate::stats::StatsCollector;
+use crate::stats::inventory::PodInventory;
 use crate::streams::{self, ExecOptions, ExecSession, StreamError};
 use crate::tokens;
-use crate::usage::Gauge;
-use crate::usage::census::Census;
+use crate::volume_manager::driver::DriverError;
 
 /// Why the agent cannot work on this node.
 #[derive(Debug, Error)]
@@ -61,9 +61,9 @@ pub enum AgentError {
 pub struct Agent {
     host: Arc<Host>,
     pods: Arc<Pods>,
-    gauge: Arc<Gauge>,
+    gauge: Arc<StatsCollector>,
     /// What was found at the start, until the first list of pods takes it.
-    found: Arc<Mutex<Option<BTreeMap<String, Found>>>>,
+    found: Arc<Mutex<Option<BTreeMap<String, RecoveredPod>>>>,
 }
 
 impl Agent {
@@ -99,7 +99,7 @@ impl Agent {
         tokio::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         tokio::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         tokio::spawn(certificates::watch(news, Arc::downgrade(&pods)));
-        let gauge = Gauge::start(Arc::clone(&host), Arc::downgrade(&pods));
+        let gauge = StatsCollector::start(Arc::clone(&host), Arc::downgrade(&pods));
         Ok(Self { host, pods, gauge, found: Arc::new(Mutex::new(Some(found))) })
     }
 
@@ -143,7 +143,7 @@ impl Agent {
         self.pods.list(pods, found.unwrap_or_default());
     }
 
-    async fn reconcile_network(&self, pods: &[Arc<Pod>], found: &BTreeMap<String, Found>) {
+    async fn reconcile_network(&self, pods: &[Arc<Pod>], found: &BTreeMap<String, RecoveredPod>) {
         let known =
             |name: &PodRef| found.get(&name.uid).is_some_and(|found| found.record.is_some());
         let keep: Vec<PodRef> = pods.iter().map(|pod| PodRef::of(pod)).filter(known).collect();
@@ -174,7 +174,7 @@ impl Agent {
     pub fn fence(&self, driver: &str, handle: &str, why: &str) -> Result<(), DriverError> {
         self.host.claims.fence((driver, handle), |uid| {
             let message = format!("The pod was killed to fence its volume {handle}: {why}.");
-            self.pods.evict(uid, Refusal { reason: "VolumeFenced".to_owned(), message });
+            self.pods.evict(uid, Rejection { reason: "VolumeFenced".to_owned(), message });
             let killed = cgroup::kill(&self.host.config.pod_cgroup_path(uid));
             killed.map_err(|error| DriverError(describe(&error)))
         })
@@ -204,7 +204,7 @@ impl Agent {
     ///
     /// # Errors
     /// When the program is ending.
-    pub async fn usage(&self, depth: Depth) -> io::Result<Summary> {
+    pub async fn usage(&self, depth: StatsDetail) -> io::Result<Summary> {
         Ok(Arc::clone(&self.gauge).summary(depth).await?)
     }
 
@@ -222,7 +222,7 @@ impl Agent {
 
     /// What runs here, for metrics. Blocks for microseconds for each pod, and for a second at most for drivers of volumes.
     #[must_use]
-    pub fn census(&self) -> Census {
+    pub fn census(&self) -> PodInventory {
         self.gauge.census()
     }
 
@@ -276,7 +276,8 @@ impl Agent {
     ) -> Result<LogStream, LogError> {
         let (shelf, wanted) = (self.host.config.kept_log_dir(), options.clone());
         let [namespace, pod, container] = [namespace, pod, container].map(str::to_owned);
-        let find = move || logs::kept::find(&shelf, (&namespace, &pod), &container, &wanted);
+        let find =
+            move || logs::deleted_pods::find(&shelf, (&namespace, &pod), &container, &wanted);
         let found = tokio::task::spawn_blocking(find).await.map_err(|error| LogError::Io {
             path: self.host.config.kept_log_dir(),
             source: error.into(),
@@ -327,7 +328,9 @@ impl Agent {
     ) -> Result<TcpStream, StreamError> {
         let runtime = self.pods.find(namespace, pod).ok_or(StreamError::NoPod)?;
         let network = runtime.network().await?;
-        ports::connect(&network, port).await.map_err(|source| StreamError::Port { port, source })
+        port_forward::connect(&network, port)
+            .await
+            .map_err(|source| StreamError::Port { port, source })
     }
 
     /// Connects to a port at the pod's own address. Of a pod in the node's network that is the node's.
@@ -345,7 +348,7 @@ impl Agent {
         let address = runtime.address().filter(|address| !address.is_loopback());
         let address = address.ok_or_else(|| StreamError::NoAddress(pod.to_owned()))?;
         let address = SocketAddr::new(address, port);
-        let connected = ports::connect_at(&network, address).await;
+        let connected = port_forward::connect_at(&network, address).await;
         connected.map_err(|error| StreamError::Address(dial_error(address, &error)))
     }
 

@@ -14,14 +14,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use podium_pod_lifecycle::{Answer, Occurrence, PodEvent};
+use podium_pod_lifecycle::{CommandResult, LifecycleEvent, PodEvent};
 use podium_types::Severity;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use crate::deadline::Deadline;
 use crate::interface::{
-    CertificateSource, CertificateWish, EventSink, FiledRequest, PodRef, SignerAnswer,
+    CertificateSource, EventSink, PodCertificateParams, PodRef, SignerResponse, SubmittedRequest,
 };
 use crate::pods::Pods;
 
@@ -40,13 +40,13 @@ pub(crate) struct Credential {
 }
 
 /// The newest credential of a source; while there has been none, why not.
-type Latest = Result<Credential, String>;
+type LatestCredential = Result<Credential, String>;
 
 /// Which source of a pod: the volume's name, and the place among its sources.
-type Place = (String, usize);
+type SourceKey = (String, usize);
 
 /// The sources of a pod. The task of each ends with its receiver.
-type Sources = BTreeMap<Place, watch::Receiver<Latest>>;
+type Sources = BTreeMap<SourceKey, watch::Receiver<LatestCredential>>;
 
 /// See the module.
 pub(crate) struct Certificates {
@@ -68,7 +68,12 @@ impl Certificates {
     }
 
     /// What there is for a source of a pod. From the first call on, that is seen to.
-    pub(crate) fn get(&self, pod: &PodRef, place: Place, wish: CertificateWish) -> Latest {
+    pub(crate) fn get(
+        &self,
+        pod: &PodRef,
+        place: SourceKey,
+        wish: PodCertificateParams,
+    ) -> LatestCredential {
         let begin = || {
             let (latest, receiver) = watch::channel(Err("it has not answered yet".to_owned()));
             let (source, events) = (Arc::clone(&self.source), Arc::clone(&self.events));
@@ -102,7 +107,7 @@ impl Certificates {
 pub(crate) async fn watch(mut news: mpsc::UnboundedReceiver<String>, pods: Weak<Pods>) {
     while let Some(uid) = news.recv().await {
         let Some(pods) = pods.upgrade() else { return };
-        let event = Answer::Event(PodEvent::ReferencesChanged);
+        let event = CommandResult::Event(PodEvent::ReferencesChanged);
         pods.decide(|node, now, out| node.hear(now, &uid, event, out));
     }
 }
@@ -110,15 +115,15 @@ pub(crate) async fn watch(mut news: mpsc::UnboundedReceiver<String>, pods: Weak<
 /// What keeps one source supplied.
 struct Renewal {
     pod: PodRef,
-    wish: CertificateWish,
+    wish: PodCertificateParams,
     source: Arc<dyn CertificateSource>,
     events: Arc<dyn EventSink>,
     news: mpsc::UnboundedSender<String>,
-    latest: watch::Sender<Latest>,
+    latest: watch::Sender<LatestCredential>,
 }
 
 /// Why a request has brought nothing.
-enum Setback {
+enum RequestFailure {
     Refused { verdict: String, message: String },
     Unanswered(String),
 }
@@ -133,11 +138,11 @@ impl Renewal {
                     pause = TRIES.0;
                     due.wait().await;
                 }
-                Err(Setback::Refused { verdict, message }) => {
+                Err(RequestFailure::Refused { verdict, message }) => {
                     self.complain(verdict, message);
                     sleep(AFTER_REFUSAL).await;
                 }
-                Err(Setback::Unanswered(message)) => {
+                Err(RequestFailure::Unanswered(message)) => {
                     self.complain("CertificateNotIssued".to_owned(), message);
                     sleep(pause).await;
                     pause = TRIES.1.min(pause.saturating_mul(2));
@@ -147,31 +152,33 @@ impl Renewal {
     }
 
     /// A new credential, and when the next is due.
-    async fn obtain(&self) -> Result<(Credential, Deadline), Setback> {
+    async fn obtain(&self) -> Result<(Credential, Deadline), RequestFailure> {
         let filed = self.source.request(&self.pod, &self.wish).await;
-        let FiledRequest { name, key } =
-            filed.map_err(|error| Setback::Unanswered(format!("no request is made: {error}")))?;
+        let SubmittedRequest { name, key } = filed
+            .map_err(|error| RequestFailure::Unanswered(format!("no request is made: {error}")))?;
         let (filed_at, mut pause) = (Deadline::now(), LOOKS.0);
         loop {
             sleep(pause).await;
             pause = LOOKS.1.min(pause.saturating_mul(2));
             match self.source.answer(&self.pod, &name).await {
-                Ok(SignerAnswer::Pending) => {}
-                Ok(SignerAnswer::Issued { chain, refresh_after }) => {
+                Ok(SignerResponse::Pending) => {}
+                Ok(SignerResponse::Issued { chain, refresh_after }) => {
                     return Ok((Credential { key, chain }, filed_at.after(refresh_after)));
                 }
-                Ok(SignerAnswer::Refused { verdict, message }) => {
-                    return Err(Setback::Refused { verdict, message });
+                Ok(SignerResponse::Refused { verdict, message }) => {
+                    return Err(RequestFailure::Refused { verdict, message });
                 }
-                Ok(SignerAnswer::Gone) => {
-                    return Err(Setback::Unanswered("the request went unanswered".to_owned()));
+                Ok(SignerResponse::Gone) => {
+                    return Err(RequestFailure::Unanswered(
+                        "the request went unanswered".to_owned(),
+                    ));
                 }
                 Err(error) => tracing::debug!(pod = %self.pod, %error, "no answer can be read"),
             }
         }
     }
 
-    fn publish(&self, latest: Latest) {
+    fn publish(&self, latest: LatestCredential) {
         drop(self.latest.send_replace(latest));
         // Nobody listens only when the agent ends.
         let _ = self.news.send(self.pod.uid.clone());
@@ -181,7 +188,7 @@ impl Renewal {
         let signer = &self.wish.source.signer_name;
         let message = format!("No certificate from the signer {signer:?}: {why}");
         let occurrence =
-            Occurrence { severity: Severity::Warning, reason, message, field_path: None };
+            LifecycleEvent { severity: Severity::Warning, reason, message, field_path: None };
         self.events.record(&self.pod, &occurrence);
         if self.latest.borrow().is_err() {
             self.publish(Err(why));

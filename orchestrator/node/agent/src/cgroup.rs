@@ -44,7 +44,7 @@ pub(crate) fn delegate(root: &Path, parent: &str) -> Result<Vec<&'static str>, C
 
 /// What all pods together may take of the node, whatever each of them may. Zero is not known, and limits nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ceiling {
+pub(crate) struct PodCgroupLimits {
     pub(crate) memory_bytes: u64,
     pub(crate) pids: u64,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Ceiling {
 pub(crate) fn limit(
     root: &Path,
     parent: &str,
-    ceiling: Ceiling,
+    ceiling: PodCgroupLimits,
     lacks: &[&str],
 ) -> Result<(), CgroupError> {
     let group = root.join(parent.trim_start_matches('/'));
@@ -116,7 +116,7 @@ fn error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CgroupE
 
 #[cfg(test)]
 mod tests {
-    use super::{Ceiling, delegate, limit, remove};
+    use super::{PodCgroupLimits, delegate, limit, remove};
     use std::fs;
 
     #[test]
@@ -139,7 +139,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a folder");
         let group = root.path().join("podium/pods");
         fs::create_dir_all(&group).expect("a group");
-        let ceiling = Ceiling { memory_bytes: 1 << 30, pids: 5000 };
+        let ceiling = PodCgroupLimits { memory_bytes: 1 << 30, pids: 5000 };
         limit(root.path(), "/podium/pods", ceiling, &["pids"]).expect("a limit");
         let file = |name: &str| fs::read_to_string(group.join(name)).ok();
         assert_eq!((file("memory.max").as_deref(), file("pids.max")), (Some("1073741824"), None));

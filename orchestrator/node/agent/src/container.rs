@@ -14,7 +14,7 @@ use podium_types::k8s::api::core::v1::{
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity as Text;
 use podium_types::object::list_at;
 use podium_types::quantity::Quantity;
-use podium_types::requirements::Bound;
+use podium_types::requirements::RequirementKind;
 
 use crate::config::AgentConfig;
 use crate::env::Environment;
@@ -385,12 +385,13 @@ pub(crate) fn memory_limit(pod: &Pod) -> Option<u64> {
 /// container has one. Ephemeral containers have no others.
 pub(crate) fn pod_resources(pod: &Pod) -> Resources {
     let spec = podium_types::to_value(&pod.spec).unwrap_or_default();
-    let limits = Bound::Limits.of_pod(&spec);
+    let limits = RequirementKind::Limits.of_pod(&spec);
     let whole = |name: &str, unit: fn(Quantity) -> i64| -> Option<u64> {
         let mut all =
             ["initContainers", "containers"].into_iter().flat_map(|it| list_at(&spec, &[it]));
-        let is_limited =
-            all.all(|it| Bound::Limits.of_container(it).get(name).is_some_and(|it| !it.is_zero()));
+        let is_limited = all.all(|it| {
+            RequirementKind::Limits.of_container(it).get(name).is_some_and(|it| !it.is_zero())
+        });
         limits.get(name).filter(|_| is_limited).map(|limit| unsigned(unit(*limit)))
     };
     let requests = podium_pod_lifecycle::resources::pod_requests(pod);
@@ -425,7 +426,7 @@ mod tests {
     use crate::config::AgentConfig;
     use crate::env::Environment;
     use crate::interface::PulledImage;
-    use crate::volumes::Published;
+    use crate::volumes::PublishedVolume;
     use podium_pod_lifecycle::{Instance, QosClass};
     use podium_shim_protocol::{ContainerConfig, CpuQuota, Seccomp};
     use podium_types::k8s::api::core::v1::Pod;
@@ -456,7 +457,11 @@ mod tests {
         };
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let read_only = volumes.into_iter().any(|volume| volume.secret.is_some());
-        let volume = Published { path: PathBuf::from("/vol/v"), read_only, ..Published::default() };
+        let volume = PublishedVolume {
+            path: PathBuf::from("/vol/v"),
+            read_only,
+            ..PublishedVolume::default()
+        };
         container_config(ContainerInputs {
             config: &config(),
             pod: &pod,
@@ -473,7 +478,8 @@ mod tests {
     fn part_of_a_volume_is_named_by_variables() {
         let mut environment = Environment::default();
         environment.set("POD_NAME", "web-0".to_owned());
-        let volume = Published { path: PathBuf::from("/vol/v"), ..Published::default() };
+        let volume =
+            PublishedVolume { path: PathBuf::from("/vol/v"), ..PublishedVolume::default() };
         let volumes = BTreeMap::from([("v".to_owned(), volume)]);
         let part = |expression: &str| {
             let mount = json!({"name": "v", "mountPath": "/data", "subPathExpr": expression});

@@ -6,7 +6,7 @@
 
 use podium_types::k8s::api::core::v1::{Container, EnvFromSource, EnvVar, EnvVarSource, Pod};
 
-use crate::fields::{self, FieldFacts};
+use crate::downward_api::{self, FieldInputs};
 use crate::interface::{ObjectReader, ServiceAddress};
 use crate::pod::spec;
 
@@ -91,7 +91,7 @@ pub(crate) fn environment(
     container: &Container,
     image: &[String],
     objects: &dyn ObjectReader,
-    facts: &FieldFacts,
+    facts: &FieldInputs,
 ) -> Result<Environment, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut environment = Environment::default();
@@ -184,11 +184,11 @@ fn value_from(
     variable: &EnvVar,
     source: &EnvVarSource,
     objects: &dyn ObjectReader,
-    facts: &FieldFacts,
+    facts: &FieldInputs,
 ) -> Result<Option<String>, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     if let Some(selector) = &source.field_ref {
-        return fields::field(pod, selector, facts).map(Some);
+        return downward_api::field(pod, selector, facts).map(Some);
     }
     if let Some(selector) = &source.resource_field_ref {
         let named = selector.container_name.as_deref().filter(|name| !name.is_empty());
@@ -198,7 +198,7 @@ fn value_from(
                 .ok_or_else(|| format!("container {name} not found"))?,
             None => container,
         };
-        return fields::resource(of, selector, facts).map(Some);
+        return downward_api::resource(of, selector, facts).map(Some);
     }
     if let Some(selector) = &source.config_map_key_ref {
         let optional = selector.optional == Some(true);
@@ -258,16 +258,16 @@ fn set_service(environment: &mut Environment, service: &ServiceAddress) {
 #[cfg(test)]
 mod tests {
     use super::{Environment, command_line, environment};
-    use crate::fields::FieldFacts;
+    use crate::downward_api::FieldInputs;
     use crate::interface::{ObjectReader, ServiceAddress};
     use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
     use podium_types::k8s::api::core::v1::{ConfigMap, Pod, Secret};
     use serde_json::{Value, json};
     use std::sync::Arc;
 
-    struct Fixed;
+    struct FakeObjects;
 
-    impl ObjectReader for Fixed {
+    impl ObjectReader for FakeObjects {
         fn config_map(&self, namespace: &str, name: &str) -> Option<Arc<ConfigMap>> {
             let map = json!({"metadata": {"name": "conf"}, "data": {"mode": "fast", "level": "3"}});
             (namespace == "ns" && name == "conf")
@@ -300,7 +300,7 @@ mod tests {
         .expect("a pod");
         let image: Vec<_> = image.iter().map(|&text| text.to_owned()).collect();
         let container = pod.spec.as_ref().expect("a spec").containers.first().expect("a container");
-        environment(&pod, container, &image, &Fixed, &FieldFacts::default())
+        environment(&pod, container, &image, &FakeObjects, &FieldInputs::default())
     }
 
     #[test]

@@ -3,14 +3,14 @@
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
-use podium_pod_lifecycle::eviction::{DiskUsage, Eviction, Evictions, Resident, is_limited};
+use podium_pod_lifecycle::eviction::{DiskUsage, Eviction, Evictions, PodDiskUsage, is_limited};
 use podium_types::k8s::api::core::v1::Pod;
 
-use crate::disk;
+use crate::disk_usage;
 use crate::host::Host;
 use crate::interface::PodRef;
-use crate::logs::kept::{self, Inventory};
-use crate::logs::links;
+use crate::logs::deleted_pods::{self, Inventory};
+use crate::logs::symlinks;
 use crate::pods::Pods;
 
 /// How often the disk is looked at, as kubelet does.
@@ -31,8 +31,8 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
         let known = pods.residents();
         let looking = Arc::clone(&host);
         let looked = tokio::task::spawn_blocking(move || {
-            let room_bytes = if looking.disk_is_short() { 0 } else { kept::MOST_BYTES };
-            links::sweep(&looking.config.log_dir);
+            let room_bytes = if looking.disk_is_short() { 0 } else { deleted_pods::MOST_BYTES };
+            symlinks::sweep(&looking.config.log_dir);
             kept.sweep(&looking.config.kept_log_dir(), SystemTime::now(), room_bytes);
             (kept, look(&looking, known))
         });
@@ -49,7 +49,7 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
 
 /// Measures, and decides. Blocks.
 fn look(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
-    let disk = match disk::observe(&host.config.state_dir) {
+    let disk = match disk_usage::observe(&host.config.state_dir) {
         Ok(disk) => disk,
         Err(error) => {
             tracing::warn!(%error, "the node's disk cannot be looked at");
@@ -60,12 +60,16 @@ fn look(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
         .into_iter()
         .map(|(name, pod)| {
             let wanted = disk.is_short() || is_limited(&pod);
-            let usage =
-                if wanted { disk::usage_of(&host.config, &name) } else { DiskUsage::default() };
+            let usage = if wanted {
+                disk_usage::usage_of(&host.config, &name)
+            } else {
+                DiskUsage::default()
+            };
             (pod, usage)
         })
         .collect();
-    let residents: Vec<_> = measured.iter().map(|(pod, usage)| Resident { pod, usage }).collect();
+    let residents: Vec<_> =
+        measured.iter().map(|(pod, usage)| PodDiskUsage { pod, usage }).collect();
     host.evictions(|evictions| evictions.decide(host.now().monotonic, disk, &residents))
 }
 
@@ -73,7 +77,7 @@ impl Host {
     /// Whether pods should stay away from the node's disk.
     pub(crate) fn disk_is_short(&self) -> bool {
         let now = self.now().monotonic;
-        disk::observe(&self.config.state_dir).is_ok_and(|disk| disk.is_short())
+        disk_usage::observe(&self.config.state_dir).is_ok_and(|disk| disk.is_short())
             || self.evictions(|evictions| evictions.is_pressed(now))
     }
 

@@ -15,7 +15,7 @@ const OUTPUT_BYTES_MAX: usize = 10 << 10;
 
 /// A command that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Captured {
+pub(crate) struct CapturedOutput {
     /// Its exit code.
     pub(crate) code: i32,
     /// The beginning of what it wrote to both streams.
@@ -38,11 +38,11 @@ pub(crate) async fn capture(
     shim: &Shim,
     id: &str,
     command: Vec<String>,
-) -> Result<Captured, CaptureError> {
+) -> Result<CapturedOutput, CaptureError> {
     let (output, stdio) = output_pipe()?;
     let (exec, _) = shim.exec(id, command, ExecStdio::Streams(stdio)).await?;
     let (exit, output) = tokio::join!(exec.wait(), read_start(output));
-    Ok(Captured { code: exit?.code, output: String::from_utf8_lossy(&output).into_owned() })
+    Ok(CapturedOutput { code: exit?.code, output: String::from_utf8_lossy(&output).into_owned() })
 }
 
 /// Standard streams of which both outputs lead into one pipe.

@@ -11,16 +11,16 @@ use podium_types::time::InstantExt as _;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::certificates::Certificates;
-use crate::claims::driver::BuiltInDrivers;
-use crate::claims::{Claims, StorageApi};
 use crate::config::AgentConfig;
-use crate::fields::FieldFacts;
+use crate::downward_api::FieldInputs;
 use crate::interface::{
     CertificateSource, EventSink, ImageStore, ObjectReader, PodNetwork, ShimLauncher, StatusSink,
     TokenSource,
 };
 use crate::node::Capacity;
 use crate::tokens::Tokens;
+use crate::volume_manager::driver::BuiltInDrivers;
+use crate::volume_manager::{StorageApi, VolumeManager};
 use crate::volumes::Volumes;
 
 /// Everything outside the agent that it uses.
@@ -56,7 +56,7 @@ pub(crate) struct Host {
     pub(crate) env: AgentEnv,
     pub(crate) capacity: Capacity,
     pub(crate) volumes: Volumes,
-    pub(crate) claims: Arc<Claims>,
+    pub(crate) claims: Arc<VolumeManager>,
     pub(crate) tokens: Arc<Tokens>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) starts: Semaphore,
@@ -75,7 +75,7 @@ impl Host {
         capacity: Capacity,
         news: mpsc::UnboundedSender<String>,
     ) -> Self {
-        let claims = Claims::new(&config, env.clone(), news.clone());
+        let claims = VolumeManager::new(&config, env.clone(), news.clone());
         let (source, events) = (Arc::clone(&env.certificates), Arc::clone(&env.events));
         let certificates = Arc::new(Certificates::new(source, events, news));
         let tokens = Arc::new(Tokens::new(Arc::clone(&env.tokens)));
@@ -107,8 +107,8 @@ impl Host {
     }
 
     /// What fields of the downward API may need of the node.
-    pub(crate) fn field_facts(&self, pod_addresses: Vec<std::net::IpAddr>) -> FieldFacts {
-        FieldFacts {
+    pub(crate) fn field_facts(&self, pod_addresses: Vec<std::net::IpAddr>) -> FieldInputs {
+        FieldInputs {
             node_name: self.config.node_name.clone(),
             host_addresses: self.addresses.borrow().clone(),
             pod_addresses,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
-use podium_tls::Trust;
+use podium_tls::TrustStore;
 use podium_types::k8s::api::core::v1::{Container, HTTPGetAction};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -106,7 +106,7 @@ async fn send(request: &Request) -> Result<u16, String> {
     if request.tls {
         let name = ServerName::IpAddress(request.address.ip().into());
         // As with the kubelet, probes do not verify the certificate.
-        let connector = TlsConnector::from(Arc::new(Trust::skip_verify().client_config()));
+        let connector = TlsConnector::from(Arc::new(TrustStore::skip_verify().client_config()));
         let stream =
             connector.connect(name, stream).await.map_err(|error| format!("tls: {error}"))?;
         exchange(request, stream).await

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_pod_lifecycle::Occurrence;
+use podium_pod_lifecycle::LifecycleEvent;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
 use podium_types::k8s::api::core::v1::{
@@ -137,7 +137,7 @@ pub trait StatusSink: Send + Sync + 'static {
 /// Where the agent records Events. Must not block; may drop when it is flooded.
 pub trait EventSink: Send + Sync + 'static {
     /// Records that something happened to a pod.
-    fn record(&self, pod: &PodRef, occurrence: &Occurrence);
+    fn record(&self, pod: &PodRef, occurrence: &LifecycleEvent);
 }
 
 /// Why a pod could not join or leave the network.
@@ -231,7 +231,7 @@ pub trait ImageStore: Send + Sync + 'static {
 
 /// What a pod wants a token for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TokenWish {
+pub struct PodTokenRequest {
     /// The pod's ServiceAccount.
     pub account: String,
     /// Who is to take it; empty for the API.
@@ -263,7 +263,7 @@ pub trait TokenSource: Send + Sync + 'static {
     fn fetch<'a>(
         &'a self,
         pod: &'a PodRef,
-        wish: &'a TokenWish,
+        wish: &'a PodTokenRequest,
     ) -> BoxFuture<'a, Result<PodToken, TokenError>>;
 
     /// Whether a token has ended before its time, with the key that has signed it. Does not wait.
@@ -274,7 +274,7 @@ pub trait TokenSource: Send + Sync + 'static {
 
 /// What a pod wants a certificate for.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct CertificateWish {
+pub struct PodCertificateParams {
     /// The pod's ServiceAccount.
     pub account: String,
     /// The signer, the type of the key, and the rest that its volume says.
@@ -283,7 +283,7 @@ pub struct CertificateWish {
 
 /// A request that the API has taken.
 #[derive(Clone)]
-pub struct FiledRequest {
+pub struct SubmittedRequest {
     /// Its name, in the pod's namespace.
     pub name: String,
     /// The private key that was made for it: PKCS#8 in PEM.
@@ -292,7 +292,7 @@ pub struct FiledRequest {
 
 /// What a signer says to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SignerAnswer {
+pub enum SignerResponse {
     /// Nothing yet.
     Pending,
     /// There is a certificate.
@@ -327,15 +327,15 @@ pub trait CertificateSource: Send + Sync + 'static {
     fn request<'a>(
         &'a self,
         pod: &'a PodRef,
-        wish: &'a CertificateWish,
-    ) -> BoxFuture<'a, Result<FiledRequest, CertificateError>>;
+        wish: &'a PodCertificateParams,
+    ) -> BoxFuture<'a, Result<SubmittedRequest, CertificateError>>;
 
     /// What has become of the request of this name so far.
     fn answer<'a>(
         &'a self,
         pod: &'a PodRef,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<SignerAnswer, CertificateError>>;
+    ) -> BoxFuture<'a, Result<SignerResponse, CertificateError>>;
 }
 
 /// Why a shim could not be started.

@@ -22,16 +22,15 @@ mod adopt;
 mod agent;
 mod certificates;
 mod cgroup;
-mod claims;
 mod config;
 mod container;
 mod deadline;
-mod disk;
+mod disk_usage;
 mod dns;
+mod downward_api;
 mod env;
 mod evictions;
 mod exec;
-mod fields;
 mod grpc;
 mod hooks;
 mod host;
@@ -41,44 +40,45 @@ mod logs;
 mod mounts;
 mod node;
 mod pod;
+mod pod_cleanup;
 mod pods;
-mod ports;
+mod port_forward;
 mod probes;
 mod records;
-mod remains;
-mod removal;
-mod reports;
+mod remove_dir;
 mod sandbox;
 mod shim;
 mod signals;
+mod stats;
+mod status_reporter;
 mod streams;
-mod termination;
+mod termination_message;
 mod tokens;
-mod usage;
-mod users;
+mod user_namespaces;
+mod volume_manager;
 mod volumes;
 
 pub use agent::{Agent, AgentError};
-pub use claims::bind::{bind_mount, is_mount_point, unmount_all};
-pub use claims::driver::{
-    Access, Amounts, BuiltInDrivers, DriverError, NodeVolume, Place, Publication, VolumeDriver,
-    VolumeUsage,
-};
-pub use claims::usage::PodVolumeUsage;
-pub use claims::{StorageApi, StorageError};
 pub use config::{AgentConfig, Reserved};
 pub use host::AgentEnv;
 pub use interface::{
-    BoxFuture, CertificateError, CertificateSource, CertificateWish, Change, EventSink,
-    FiledRequest, ImageError, ImageStore, LaunchError, NetworkError, ObjectReader, PodNetwork,
-    PodRef, PodToken, PulledImage, ServiceAddress, ShimLauncher, SignerAnswer, SinkError,
-    StatusSink, TokenError, TokenSource, TokenWish,
+    BoxFuture, CertificateError, CertificateSource, Change, EventSink, ImageError, ImageStore,
+    LaunchError, NetworkError, ObjectReader, PodCertificateParams, PodNetwork, PodRef, PodToken,
+    PodTokenRequest, PulledImage, ServiceAddress, ShimLauncher, SignerResponse, SinkError,
+    StatusSink, SubmittedRequest, TokenError, TokenSource,
 };
 pub use logs::entry::Entry as LogEntry;
 pub use logs::{LogError, LogOptions, LogOrigin, LogStream};
 pub use node::{NodeFacts, NodePressure};
 pub use sandbox::ProcessLauncher;
+pub use stats::inventory::PodInventory;
 pub use streams::{
     ExecExit, ExecOptions, ExecSession, Input, Output, Resizer, StreamError, TerminalSize,
 };
-pub use usage::census::Census;
+pub use volume_manager::bind_mount::{bind_mount, is_mount_point, unmount_all};
+pub use volume_manager::driver::{
+    AccessMode, BuiltInDrivers, DriverError, NodeVolume, PublishRequest, UsageAmounts,
+    VolumeDriver, VolumeLocation, VolumeUsage,
+};
+pub use volume_manager::usage::PodVolumeUsage;
+pub use volume_manager::{StorageApi, StorageError};

@@ -5,11 +5,11 @@
 //! the file is at its end and another one has its name, it goes on with the parts that came after.
 
 pub(crate) mod attempts;
+pub(crate) mod deleted_pods;
 pub(crate) mod entry;
 mod files;
 mod format;
-pub(crate) mod kept;
-pub(crate) mod links;
+pub(crate) mod symlinks;
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -25,7 +25,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, SeekFrom};
 use tokio::sync::mpsc;
 
-use files::Place;
+use files::LogPosition;
 use format::{Format, Progress};
 
 /// How often a follower looks for more. A tenth of a second is below what a person at a terminal notices, and one
@@ -143,7 +143,7 @@ impl Reader {
     async fn run(&mut self, tail: Option<u64>) -> Result<(), LogError> {
         let log = self.log.clone();
         let place = blocking(move || files::begin(&log, tail)).await.map_err(failed(&self.log))?;
-        let Some(Place { mut path, mut offset }) = place else {
+        let Some(LogPosition { mut path, mut offset }) = place else {
             return self.wait_for_the_first().await;
         };
         loop {
@@ -176,7 +176,11 @@ impl Reader {
     }
 
     /// Copies a file to its end, and for a follower beyond, until another file has its name.
-    async fn copy(&mut self, file: &mut File, identity: files::Identity) -> Result<Flow, LogError> {
+    async fn copy(
+        &mut self,
+        file: &mut File,
+        identity: files::FileIdentity,
+    ) -> Result<Flow, LogError> {
         let mut buffer = vec![0; 64 << 10];
         let mut kept = Vec::new();
         loop {

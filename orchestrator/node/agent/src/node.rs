@@ -9,7 +9,7 @@ use podium_pod_lifecycle::resources::Resources;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity as Text;
 use podium_types::quantity::Quantity;
 
-use crate::cgroup::{self, Ceiling, CgroupError};
+use crate::cgroup::{self, CgroupError, PodCgroupLimits};
 use crate::config::AgentConfig;
 
 /// Below this much free, pods are told to stay away: the kernel needs room to reclaim. Kubelet's threshold, scaled down on
@@ -88,9 +88,9 @@ impl Capacity {
     }
 
     /// What all pods together may have. A tenth of the processes is left to the system.
-    fn ceiling(&self, config: &AgentConfig) -> Ceiling {
+    fn ceiling(&self, config: &AgentConfig) -> PodCgroupLimits {
         let memory_bytes = self.allocatable_memory_bytes(config);
-        Ceiling { memory_bytes, pids: (self.pids / 10).saturating_mul(9) }
+        PodCgroupLimits { memory_bytes, pids: (self.pids / 10).saturating_mul(9) }
     }
 
     /// How many processes and threads one pod may have: on a small machine half of what there is for all, so that no pod keeps

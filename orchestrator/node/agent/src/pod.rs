@@ -8,60 +8,63 @@ pub(crate) mod spec;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use podium_pod_lifecycle::{Answer, PodCommand, PodEvent, PodRecord};
+use podium_pod_lifecycle::{CommandResult, PodCommand, PodEvent, PodRecord};
 use podium_shim_protocol as protocol;
-use podium_types::containment::{contain, contain_future};
+use podium_types::panic_containment::{contain, contain_future};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 
 use crate::interface::PodRef;
 use crate::records;
-use crate::reports::Reporter;
 use crate::sandbox::describe;
 use crate::shim::Subscription;
-use crate::usage::census::Start;
+use crate::stats::inventory::PendingSince;
+use crate::status_reporter::StatusReporter;
 use runtime::PodRuntime;
 
 const COMPONENT: &str = "kubelet";
 
 /// The way from a pod's effects to who decides.
 #[derive(Clone)]
-pub(crate) struct Answers {
+pub(crate) struct ResultSender {
     uid: String,
-    sender: mpsc::UnboundedSender<(String, Answer)>,
+    sender: mpsc::UnboundedSender<(String, CommandResult)>,
 }
 
-impl Answers {
-    pub(crate) fn new(pod: &PodRef, sender: mpsc::UnboundedSender<(String, Answer)>) -> Self {
+impl ResultSender {
+    pub(crate) fn new(
+        pod: &PodRef,
+        sender: mpsc::UnboundedSender<(String, CommandResult)>,
+    ) -> Self {
         Self { uid: pod.uid.clone(), sender }
     }
 
-    fn send(&self, answer: Answer) {
+    fn send(&self, answer: CommandResult) {
         // Who decides ends with the program.
         let _ended = self.sender.send((self.uid.clone(), answer));
     }
 
     fn event(&self, event: PodEvent) {
-        self.send(Answer::Event(event));
+        self.send(CommandResult::Event(event));
     }
 }
 
 /// What carries out the commands of one pod.
 pub(crate) struct PodEffects {
     pub(crate) runtime: Arc<PodRuntime>,
-    reporter: Reporter,
-    start: Start,
-    answers: Answers,
+    reporter: StatusReporter,
+    start: PendingSince,
+    answers: ResultSender,
     /// Passes on what the pod's shim says. Commands that start and stop the sandbox change it, never two at a time.
     listener: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl PodEffects {
-    pub(crate) fn new(runtime: Arc<PodRuntime>, answers: Answers) -> Self {
+    pub(crate) fn new(runtime: Arc<PodRuntime>, answers: ResultSender) -> Self {
         let gone = answers.clone();
         let (host, name) = (Arc::clone(&runtime.host), runtime.name.clone());
-        let reporter = Reporter::start(host, name, move || gone.event(PodEvent::Removed));
-        let start = Start::of(&runtime.pod());
+        let reporter = StatusReporter::start(host, name, move || gone.event(PodEvent::Removed));
+        let start = PendingSince::of(&runtime.pod());
         Self { runtime, reporter, start, answers, listener: Mutex::default() }
     }
 
@@ -87,10 +90,10 @@ impl PodEffects {
                         Err(panic) => {
                             return effects
                                 .answers
-                                .send(Answer::Panicked(Box::new(command), panic));
+                                .send(CommandResult::Panicked(Box::new(command), panic));
                         }
                     }
-                    effects.answers.send(Answer::Done(dispatch));
+                    effects.answers.send(CommandResult::Done(dispatch));
                 });
             }
         }

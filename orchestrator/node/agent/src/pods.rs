@@ -7,22 +7,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use podium_pod_lifecycle::{Answer, Instance, NodeCommand, NodePods, PodEvent, Refusal, Settings};
+use podium_pod_lifecycle::{
+    CommandResult, Instance, NodeCommand, NodePods, PodEvent, Rejection, Settings,
+};
 use podium_types::Now;
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::{mpsc, watch};
 
-use crate::adopt::{self, Found};
+use crate::adopt::{self, RecoveredPod};
 use crate::host::Host;
 use crate::interface::PodRef;
-use crate::pod::runtime::{PodRuntime, Running};
-use crate::pod::{Answers, PodEffects};
+use crate::pod::runtime::{PodRuntime, RunningSandbox};
+use crate::pod::{PodEffects, ResultSender};
 
 /// The pods of this node and what carries out their commands.
 pub(crate) struct Pods {
     host: Arc<Host>,
     table: Mutex<Table>,
-    answers: mpsc::UnboundedSender<(String, Answer)>,
+    answers: mpsc::UnboundedSender<(String, CommandResult)>,
     /// Turns whenever something was decided.
     decided: watch::Sender<()>,
 }
@@ -58,7 +60,7 @@ impl Pods {
     }
 
     /// Takes all pods that the API has for this node, and what was found on the node before the first such list.
-    pub(crate) fn list(&self, pods: Vec<Arc<Pod>>, found: BTreeMap<String, Found>) {
+    pub(crate) fn list(&self, pods: Vec<Arc<Pod>>, found: BTreeMap<String, RecoveredPod>) {
         let listed: BTreeMap<String, &Arc<Pod>> =
             pods.iter().map(|pod| (PodRef::of(pod).uid, pod)).collect();
         let (mut left, mut adopted) = (BTreeMap::new(), Vec::new());
@@ -133,8 +135,8 @@ impl Pods {
     }
 
     /// Tells a pod that it has to leave.
-    pub(crate) fn evict(&self, uid: &str, verdict: Refusal) {
-        let event = Answer::Event(PodEvent::Evicted(verdict));
+    pub(crate) fn evict(&self, uid: &str, verdict: Rejection) {
+        let event = CommandResult::Event(PodEvent::Evicted(verdict));
         self.decide(|node, now, out| node.hear(now, uid, event, out));
     }
 
@@ -161,13 +163,13 @@ impl Pods {
         let uid = PodRef::of(pod).uid;
         table.effects.entry(uid).or_insert_with(|| {
             let runtime =
-                PodRuntime::new(Arc::clone(&self.host), Arc::clone(pod), Running::default());
+                PodRuntime::new(Arc::clone(&self.host), Arc::clone(pod), RunningSandbox::default());
             self.effects(Arc::new(runtime))
         });
     }
 
     fn effects(&self, runtime: Arc<PodRuntime>) -> Arc<PodEffects> {
-        let answers = Answers::new(&runtime.name, self.answers.clone());
+        let answers = ResultSender::new(&runtime.name, self.answers.clone());
         Arc::new(PodEffects::new(runtime, answers))
     }
 
@@ -201,7 +203,7 @@ impl Pods {
 }
 
 /// Passes on what comes of commands, and wakes pods when they want to be.
-async fn run(pods: Arc<Pods>, mut answers: mpsc::UnboundedReceiver<(String, Answer)>) {
+async fn run(pods: Arc<Pods>, mut answers: mpsc::UnboundedReceiver<(String, CommandResult)>) {
     let mut decided = pods.decided.subscribe();
     loop {
         decided.mark_unchanged();

@@ -10,7 +10,7 @@ use podium_types::k8s::api::core::v1::{Container, HTTPGetAction, Probe};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpStream;
 
-use crate::exec::{self, Captured};
+use crate::exec::{self, CapturedOutput};
 use crate::http;
 use crate::shim::Shim;
 
@@ -54,8 +54,8 @@ async fn by_command(command: &[String], target: &Target<'_>, limit: Duration) ->
             command.join(" "),
             limit.as_secs()
         )),
-        Ok(Ok(Captured { code: 0, .. })) => ProbeOutcome::Success,
-        Ok(Ok(Captured { output, .. })) => ProbeOutcome::Failure(output),
+        Ok(Ok(CapturedOutput { code: 0, .. })) => ProbeOutcome::Success,
+        Ok(Ok(CapturedOutput { output, .. })) => ProbeOutcome::Failure(output),
         Ok(Err(error)) => ProbeOutcome::Unknown(error.to_string()),
     }
 }

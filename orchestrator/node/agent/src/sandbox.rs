@@ -13,7 +13,7 @@ use podium_shim_protocol::{ExitRecord, PodConfig, WallTime, paths, record};
 use crate::cgroup;
 use crate::interface::{BoxFuture, LaunchError, ShimLauncher};
 use crate::mounts::{self, Mount};
-use crate::removal;
+use crate::remove_dir;
 use crate::shim::Shim;
 
 /// Starting a shim is an exec and some mounts; under emulation that is seconds.
@@ -90,7 +90,7 @@ pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), String> {
     let cleared = tokio::task::spawn_blocking(move || {
         let ours = shims_mounts(&dir).map_err(|error| error.to_string())?;
         for folder in ["containers", "shm"] {
-            removal::remove(&dir.join(folder), &ours).map_err(|error| error.to_string())?;
+            remove_dir::remove(&dir.join(folder), &ours).map_err(|error| error.to_string())?;
         }
         // The configuration last: it says whose the mounts were.
         for file in [paths::socket(&dir), paths::pid_file(&dir), paths::pod_config(&dir)] {

@@ -234,14 +234,14 @@ fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(fd)
 }
 
-struct Ends {
+struct StdioPipes {
     stdin: Option<Input>,
     stdout: Option<Output>,
     stderr: Option<Output>,
 }
 
 /// Pipes for the streams that are wanted, and `/dev/null` for the others.
-fn pipes(options: ExecOptions) -> io::Result<(Ends, [OwnedFd; 3])> {
+fn pipes(options: ExecOptions) -> io::Result<(StdioPipes, [OwnedFd; 3])> {
     let null = || -> io::Result<OwnedFd> {
         Ok(File::options().read(true).write(true).open("/dev/null")?.into())
     };
@@ -262,7 +262,7 @@ fn pipes(options: ExecOptions) -> io::Result<(Ends, [OwnedFd; 3])> {
     };
     let (stdout, out) = output(options.stdout)?;
     let (stderr, error) = output(options.stderr)?;
-    Ok((Ends { stdin, stdout, stderr }, [input, out, error]))
+    Ok((StdioPipes { stdin, stdout, stderr }, [input, out, error]))
 }
 
 /// The master side of a terminal.

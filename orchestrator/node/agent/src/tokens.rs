@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use podium_pod_lifecycle::{Answer, PodEvent};
+use podium_pod_lifecycle::{CommandResult, PodEvent};
 use podium_types::time::InstantExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::deadline::{Deadline, LOOK};
 use crate::host::Host;
-use crate::interface::{PodRef, PodToken, TokenError, TokenSource, TokenWish};
+use crate::interface::{PodRef, PodToken, PodTokenRequest, TokenError, TokenSource};
 use crate::pods::Pods;
 
 /// Until a token that could not be replaced is tried again. A fifth of the shortest life is two minutes.
@@ -34,11 +34,11 @@ const OLD: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct Tokens {
     source: Arc<dyn TokenSource>,
     /// By the pod's uid.
-    held: Mutex<BTreeMap<String, BTreeMap<TokenWish, Held>>>,
+    held: Mutex<BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>>,
     news: Notify,
 }
 
-struct Held {
+struct CachedToken {
     text: String,
     /// When it is to be replaced.
     old_at: Deadline,
@@ -55,7 +55,7 @@ impl Tokens {
     pub(crate) fn get(
         &self,
         pod: &PodRef,
-        wish: &TokenWish,
+        wish: &PodTokenRequest,
         has: impl FnOnce() -> Option<String>,
     ) -> Result<String, TokenError> {
         let known = {
@@ -81,7 +81,7 @@ impl Tokens {
             .after(life.checked_div(5).unwrap_or_default().saturating_mul(4).min(OLD));
         // This node may not know yet of the key that has signed a new one.
         let waits = !is_new || self.source.is_void(&text);
-        let held = Held {
+        let held = CachedToken {
             text: text.clone(),
             old_at,
             again_at: waits.then(|| Instant::now().saturating_add(AGAIN)),
@@ -101,7 +101,7 @@ impl Tokens {
         let (now, mut due) = (Instant::now(), Vec::new());
         for (uid, tokens) in self.held().iter_mut() {
             let is_due =
-                |held: &Held| held.again_at.is_none_or(|at| at <= now) && self.is_old(held);
+                |held: &CachedToken| held.again_at.is_none_or(|at| at <= now) && self.is_old(held);
             let old = tokens.values_mut().filter(|held| is_due(held));
             if old.map(|held| held.again_at = Some(now.saturating_add(AGAIN))).count() > 0 {
                 due.push(uid.clone());
@@ -112,16 +112,17 @@ impl Tokens {
 
     fn next(&self) -> Option<Instant> {
         let now = Instant::now();
-        let next =
-            |held: &Held| held.again_at.filter(|at| *at > now).unwrap_or(held.old_at.instant());
+        let next = |held: &CachedToken| {
+            held.again_at.filter(|at| *at > now).unwrap_or(held.old_at.instant())
+        };
         self.held().values().flat_map(BTreeMap::values).map(next).min()
     }
 
-    fn is_old(&self, held: &Held) -> bool {
+    fn is_old(&self, held: &CachedToken) -> bool {
         held.old_at.has_come(Deadline::now()) || self.source.is_void(&held.text)
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<TokenWish, Held>>> {
+    fn held(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>> {
         // No holder of the lock can leave it half changed.
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -138,7 +139,7 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
                 .await;
         let Some(pods) = pods.upgrade() else { return };
         for uid in host.tokens.due() {
-            let event = Answer::Event(PodEvent::ReferencesChanged);
+            let event = CommandResult::Event(PodEvent::ReferencesChanged);
             pods.decide(|node, now, out| node.hear(now, &uid, event, out));
         }
     }
@@ -163,7 +164,7 @@ mod tests {
         fn fetch<'a>(
             &'a self,
             _: &'a PodRef,
-            _: &'a TokenWish,
+            _: &'a PodTokenRequest,
         ) -> BoxFuture<'a, Result<PodToken, TokenError>> {
             let token = match self.is_down.load(Ordering::Relaxed) {
                 true => Err(TokenError("no voter answers".to_owned())),
@@ -185,7 +186,7 @@ mod tests {
         let tokens = Arc::clone(tokens);
         let work = move || {
             let pod = PodRef { uid: "u".to_owned(), ..PodRef::default() };
-            tokens.get(&pod, &TokenWish::default(), || has.map(str::to_owned))
+            tokens.get(&pod, &PodTokenRequest::default(), || has.map(str::to_owned))
         };
         tokio::task::spawn_blocking(work).await.expect("it ends")
     }

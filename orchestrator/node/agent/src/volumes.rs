@@ -1,13 +1,14 @@
-//! The volumes that are a pod's own (the others: [`crate::claims`]): each is made, shown to its pod and taken down by the driver of its kind.
+//! The volumes that are a pod's own (the others: [`crate::volume_manager`]): each is made, shown to its pod and taken down by the driver of its kind.
 //!
 //! What a volume holds of this node is on record on disk ([`record`]) before it is so. Volumes are taken down from that
 //! record alone, so a pod that the API has forgotten, or a restart of this program at any moment, leaves nothing
-//! behind. What is mounted below a pod's folders and not on record is somebody else's, and stays ([`crate::removal`]).
+//! behind. What is mounted below a pod's folders and not on record is somebody else's, and stays ([`crate::remove_dir`]).
 //!
 //! emptyDir lies on the node's disk or is a tmpfs; ConfigMaps and the downward API are files on disk, Secrets and
 //! projections (which may hold secrets) are files below the run folder, which is a tmpfs. What this node does not
 //! implement is refused by name.
 
+mod atomic_writer;
 mod config_map;
 mod downward_api;
 mod driver;
@@ -16,7 +17,6 @@ pub(crate) mod host_path;
 pub(crate) mod image;
 mod local;
 mod object_files;
-mod payload;
 mod projected;
 mod record;
 mod secret;
@@ -32,16 +32,16 @@ use thiserror::Error;
 
 use crate::certificates::Certificates;
 use crate::config::AgentConfig;
-use crate::fields::FieldFacts;
+use crate::downward_api::FieldInputs;
 use crate::interface::ObjectReader;
-use crate::removal::{self, RemovalError};
+use crate::remove_dir::{self, RemovalError};
 use crate::tokens::Tokens;
 
 use driver::{Driver, Request};
 use local::LocalVolume;
 use record::VolumeRecords;
 
-pub(crate) use driver::Published;
+pub(crate) use driver::PublishedVolume;
 
 /// Why a volume could not be made or taken down.
 #[derive(Debug, Error)]
@@ -78,7 +78,7 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Volume
 
 /// Where a pod's volumes are.
 #[derive(Debug, Clone)]
-pub(crate) struct VolumeFolders {
+pub(crate) struct VolumeDirs {
     /// The pod's folder that outlives the boot, with the record: `<state>/<uid>`.
     pub(crate) pod: PathBuf,
     /// On disk: `<state>/<uid>/volumes`.
@@ -87,7 +87,7 @@ pub(crate) struct VolumeFolders {
     pub(crate) memory: PathBuf,
 }
 
-impl VolumeFolders {
+impl VolumeDirs {
     pub(crate) fn of(config: &AgentConfig, uid: &str) -> Self {
         let pod = config.pod_dir(uid);
         let disk = pod.join("volumes");
@@ -96,7 +96,7 @@ impl VolumeFolders {
 }
 
 /// Volumes by name, as containers get them.
-pub(crate) type PublishedVolumes = BTreeMap<String, Published>;
+pub(crate) type PublishedVolumes = BTreeMap<String, PublishedVolume>;
 
 /// The kinds of volumes that this node has.
 pub(crate) struct Volumes {
@@ -129,8 +129,8 @@ impl Volumes {
     pub(crate) fn set_up(
         &self,
         pod: &Pod,
-        folders: &VolumeFolders,
-        facts: &FieldFacts,
+        folders: &VolumeDirs,
+        facts: &FieldInputs,
     ) -> Result<PublishedVolumes, String> {
         let of = |volume: &Volume, error: &VolumeError| {
             format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name)
@@ -159,8 +159,8 @@ impl Volumes {
     pub(crate) fn refresh(
         &self,
         pod: &Pod,
-        folders: &VolumeFolders,
-        facts: &FieldFacts,
+        folders: &VolumeDirs,
+        facts: &FieldInputs,
     ) -> Result<(), VolumeError> {
         let mut records = VolumeRecords::open(&folders.pod);
         let mut result = Ok(());
@@ -176,7 +176,7 @@ impl Volumes {
     }
 
     /// Takes down everything that is on record, and removes the pod's folders of volumes. To be repeated after an error.
-    pub(crate) fn take_down(&self, folders: &VolumeFolders) -> Result<(), VolumeError> {
+    pub(crate) fn take_down(&self, folders: &VolumeDirs) -> Result<(), VolumeError> {
         let mut records = VolumeRecords::open(&folders.pod);
         let mut result = Ok(());
         for (name, driver) in records.drivers() {
@@ -188,8 +188,8 @@ impl Volumes {
             result = result.and(taken_down);
         }
         result?;
-        removal::remove(&folders.memory, &[])?;
-        removal::remove(&folders.disk, &[])?;
+        remove_dir::remove(&folders.memory, &[])?;
+        remove_dir::remove(&folders.disk, &[])?;
         records.delete()
     }
 
@@ -209,7 +209,7 @@ impl Volumes {
 
 fn volumes_of(pod: &Pod) -> impl Iterator<Item = &Volume> {
     let all = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    all.filter(|volume| !crate::claims::serves(volume))
+    all.filter(|volume| !crate::volume_manager::serves(volume))
 }
 
 /// The name of a source that no driver serves, for refusing it.

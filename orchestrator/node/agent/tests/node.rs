@@ -2,23 +2,23 @@
 
 #[path = "node/certificates.rs"]
 mod certificates;
-#[path = "node/changes.rs"]
-mod changes;
-#[path = "node/claims.rs"]
-mod claims;
 #[path = "node/csi.rs"]
 mod csi;
+#[path = "node/fake_shims.rs"]
+mod fake_shims;
+#[path = "node/fixture.rs"]
+mod fixture;
 #[path = "node/mounts.rs"]
 mod mounts;
 #[path = "node/panics.rs"]
 mod panics;
+#[path = "node/pod_updates.rs"]
+mod pod_updates;
 #[path = "node/pods.rs"]
 mod pods;
+#[path = "node/pvcs.rs"]
+mod pvcs;
 #[path = "node/readiness.rs"]
 mod readiness;
-#[path = "node/shims.rs"]
-mod shims;
 #[path = "node/storage.rs"]
 mod storage;
-#[path = "node/surroundings.rs"]
-mod surroundings;

@@ -1,14 +1,14 @@
 //! Recording of Kubernetes Events.
 
-use podium_api::client::{Refusal, SharedClient};
-use podium_api::seams::Clock;
+use podium_api::client::{ApiError, SharedClient};
+use podium_api::host_traits::Clock;
+use podium_types::event_record::ExistingEvent;
 use podium_types::kind::resources;
-use podium_types::notice::Known;
-use podium_types::{Notice, ObjectKey, Regarding, Severity, object};
+use podium_types::{EventRecord, ObjectKey, Regarding, Severity, object};
 
 /// A notice about a node.
-pub fn node_notice(name: &str, severity: Severity, reason: &str, message: String) -> Notice {
-    Notice {
+pub fn node_notice(name: &str, severity: Severity, reason: &str, message: String) -> EventRecord {
+    EventRecord {
         regarding: Regarding {
             key: ObjectKey::new(resources::NODES, "", name),
             api_version: "v1".to_owned(),
@@ -27,14 +27,18 @@ pub fn node_notice(name: &str, severity: Severity, reason: &str, message: String
 }
 
 /// Writes one event, or counts up the one that says the same. One that is refused is lost, as events may be.
-pub async fn record(client: &SharedClient, clock: &dyn Clock, notice: &Notice) {
+pub async fn record(client: &SharedClient, clock: &dyn Clock, notice: &EventRecord) {
     if let Err(refusal) = write(client, notice, clock).await {
         tracing::debug!(reason = %notice.reason, %refusal, "an event is not recorded");
     }
 }
 
-async fn write(client: &SharedClient, notice: &Notice, clock: &dyn Clock) -> Result<(), Refusal> {
-    let known = client.get(&notice.key()).await?.map(|event| Known {
+async fn write(
+    client: &SharedClient,
+    notice: &EventRecord,
+    clock: &dyn Clock,
+) -> Result<(), ApiError> {
+    let known = client.get(&notice.key()).await?.map(|event| ExistingEvent {
         uid: object::uid(&event).to_owned(),
         count: object::i64_at(&event, &["count"]).unwrap_or(1),
     });

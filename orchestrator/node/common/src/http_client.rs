@@ -3,23 +3,23 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use podium_tls::{Proxy, Trust};
+use podium_tls::{Proxy, TrustStore};
 
 /// For a connection, and between two parts of an answer.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Trusts the public CAs and the PEM bundle from `machine.certificates`.
-pub fn trust(certificates: Option<&str>) -> Trust {
-    Trust::system().and(certificates.unwrap_or_default())
+pub fn trust(certificates: Option<&str>) -> TrustStore {
+    TrustStore::system().and(certificates.unwrap_or_default())
 }
 
 /// A client that uses the proxy of the active machine config.
-pub fn client(trust: Trust) -> anyhow::Result<reqwest::Client> {
+pub fn client(trust: TrustStore) -> anyhow::Result<reqwest::Client> {
     client_with_proxy(trust, &Proxy::from_env())
 }
 
 /// A client with an explicit proxy, for a config that is not active yet.
-pub fn client_with_proxy(trust: Trust, proxy: &Proxy) -> anyhow::Result<reqwest::Client> {
+pub fn client_with_proxy(trust: TrustStore, proxy: &Proxy) -> anyhow::Result<reqwest::Client> {
     let client = podium_tls::http_client(trust, proxy);
     Ok(client.connect_timeout(PATIENCE).read_timeout(PATIENCE).build()?)
 }

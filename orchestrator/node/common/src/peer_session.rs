@@ -1,7 +1,7 @@
 //! Outgoing sessions to other machines, by machine name.
 
 use podium_peer::{Peers, Protocol};
-use podium_uplink::directory::Directory;
+use podium_uplink::machine_directory::MachineDirectory;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsStream;
@@ -9,7 +9,7 @@ use tokio_rustls::TlsStream;
 /// Opens a session with a machine of the cluster; the error says why there is none.
 pub async fn open(
     peers: &Peers,
-    machines: &watch::Receiver<Directory>,
+    machines: &watch::Receiver<MachineDirectory>,
     machine: &str,
     protocol: Protocol,
 ) -> Result<TlsStream<TcpStream>, String> {

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use podium_api::client::SharedClient;
-use podium_api::seams::Clock;
+use podium_api::host_traits::Clock;
 use podium_store::StoreHandle;
-use podium_types::containment::{
-    Counted, PANICKED, Panic, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
+use podium_types::panic_containment::{
+    PANICKED, Panic, QuarantineToken, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
 };
 use podium_types::{ObjectKey, Severity};
 use tokio::sync::Notify;
@@ -20,7 +20,7 @@ use crate::events;
 /// Every node reports the same objects, and has a budget for Events. The metric counts them all.
 const REPORTED_MAX: usize = 8;
 
-type Entries = BTreeMap<(&'static str, ObjectKey), (Panic, Counted)>;
+type Entries = BTreeMap<(&'static str, ObjectKey), (Panic, QuarantineToken)>;
 
 static ENTRIES: Mutex<Entries> = Mutex::new(BTreeMap::new());
 static CHANGED: Notify = Notify::const_new();
@@ -40,7 +40,9 @@ pub fn attempt<T>(component: &'static str, key: ObjectKey, work: impl FnOnce() -
 /// Begins or ends the quarantine of an object.
 pub fn set(component: &'static str, key: ObjectKey, panic: Option<Panic>) {
     let has_changed = match panic {
-        Some(panic) => entries().insert((component, key), (panic, Counted::default())).is_none(),
+        Some(panic) => {
+            entries().insert((component, key), (panic, QuarantineToken::default())).is_none()
+        }
         None => entries().remove(&(component, key)).is_some(),
     };
     if has_changed {

@@ -1,4 +1,4 @@
-//! Whoever begins to lead makes what comes with its image ([`podium_api::shipped`]), beside its term: the cluster serves without it.
+//! Whoever begins to lead makes what comes with its image ([`podium_api::builtin_objects`]), beside its term: the cluster serves without it.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 pub(crate) async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
     static TURN: Mutex<()> = Mutex::const_new(());
     let _turn = TURN.lock().await;
-    podium_api::shipped::ensure(pipeline).await
+    podium_api::builtin_objects::ensure(pipeline).await
 }
 
 /// Never returns.

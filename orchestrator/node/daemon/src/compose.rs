@@ -24,62 +24,62 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use podium_agent::{Agent, AgentConfig, AgentEnv, ProcessLauncher};
-use podium_api::authentication::certificate_signer::Certifier;
+use podium_api::authentication::certificate_signer::ClientCertSigner;
 use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::client::SharedClient;
+use podium_api::host_traits::{Clock, IdSource as _, SystemClock, SystemIds};
 use podium_api::http::{OpenPath, Server};
 use podium_api::machines::MachineStreams;
-use podium_api::seams::{Clock, Ids as _, SystemClock, SystemIds};
 use podium_api::streams::PodStreams;
 use podium_control_plane::{API_PORT, RaftStore, serve_api};
 use podium_controllers::Settings;
-use podium_controllers::health::Timings;
-use podium_controllers::voters::Patience;
+use podium_controllers::node_health::Timings;
+use podium_controllers::voters::VoterTimeouts;
 use podium_dataplane::overlay::OverlayMode;
 use podium_images::Images;
 use podium_init::config::{MachineConfig, PEER_PORT};
 use podium_init::protocol::Status as MachineStatus;
-use podium_leader::{Leading, Seats};
+use podium_leader::{ControllerManager, VoterManager};
 use podium_membership::node_name;
-use podium_membership::quorum_recovery::Recoverer;
-use podium_membership::startup::{Anew, Cluster, Meeting, Opened, Options};
+use podium_membership::quorum_recovery::QuorumRecovery;
+use podium_membership::startup::{Cluster, DiscoveryConfig, OpenedMachine, Options, RestartSender};
 use podium_node_common::init_client::{self, InitEvents};
-use podium_node_health::self_check::Checkup;
-use podium_node_images::{ImageCollection, LocalImages, Neighbourhood};
-use podium_node_network::ip_families::{self, Families};
-use podium_node_network::overlay::{self, Published};
+use podium_node_health::self_check::HealthCheck;
+use podium_node_images::{ImageCollection, LocalImages, PeerSelector};
+use podium_node_network::ip_families::{self, ClusterCidrs};
+use podium_node_network::overlay::{self, OverlayEndpoint};
 use podium_node_network::pod_network::{Network, SharedDataplane};
 use podium_node_network::service_proxy::{self, ThisNode};
 use podium_node_network::{api_proxy, dns};
-use podium_pki::ca::{ServerNames, Shown};
-use podium_pki::ca_discovery::Prover;
+use podium_pki::ca::{ServerNames, ServingCertificate};
+use podium_pki::ca_discovery::CaDiscoveryHandler;
 use podium_pki::csr_signer::{self, Signer};
 use podium_pki::pod_certificates::PodCertificates;
 use podium_pki::service_account_tokens::PodTokens;
-use podium_store::{Electorate as _, MemberId, Mirror, StoreHandle};
-use podium_upgrade::Os;
-use podium_uplink::crowd;
-use podium_uplink::directory::{self, Directory};
-use podium_uplink::heartbeat::{Board, Heart, KnownVoters};
-use podium_uplink::names::Names;
-use podium_uplink::withdrawal::Progress;
+use podium_store::{MemberId, MembershipAdmin as _, StoreHandle, WatchCache};
+use podium_upgrade::OsUpgrader;
+use podium_uplink::endpoint_draining::DrainProgress;
+use podium_uplink::heartbeat::{HeartbeatSender, HeartbeatTable, KnownVoters};
+use podium_uplink::key_index::KeyIndex;
+use podium_uplink::large_cluster;
+use podium_uplink::machine_directory::{self, MachineDirectory};
 use podium_uplink::worker::NodeService;
 use tokio::sync::watch;
 
-use crate::leader_environment::Here;
+use crate::leader_environment::NodeLeaderEnv;
 use crate::machine_api::commands;
 use crate::machine_api::local::AUDIT_FOLDER;
 use crate::manifests;
 use crate::object_source::Replica;
 use crate::peer_sessions::Sessions;
 use crate::pod_watch;
-use crate::registration::{Marks, Registration};
-use crate::status_writer::{Events, Statuses};
+use crate::registration::{LabelsAndTaints, Registration};
+use crate::status_writer::{EventWriter, StatusWriter};
 use crate::streams::local::Streams;
 use crate::streams::proxy::PodStreamProxy;
 
 use cidrs::Ranges;
-use console_status::Said;
+use console_status::ReportedState;
 use membership::{Membership, VoterParts};
 
 const STATE: &str = "/var/lib/podium";
@@ -89,7 +89,7 @@ const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
 const CLOSING: Duration = Duration::from_secs(1);
 
 /// What the parts share.
-struct Parts {
+struct NodeContext {
     config: MachineConfig,
     machine_status: MachineStatus,
     machine: InitEvents,
@@ -97,25 +97,25 @@ struct Parts {
     /// What this machine has of the cluster's state.
     state: Arc<dyn StoreHandle>,
     /// The same on a worker.
-    mirror: Option<Mirror>,
+    mirror: Option<WatchCache>,
     client: SharedClient,
     clock: Arc<dyn Clock>,
     cluster: Cluster,
     /// None on a worker.
     voter: Option<VoterParts>,
-    published: watch::Receiver<podium_pki::ca::Published>,
-    directory: watch::Receiver<Directory>,
+    published: watch::Receiver<podium_pki::ca::PublishedKeys>,
+    directory: watch::Receiver<MachineDirectory>,
     cut_off: watch::Sender<Option<String>>,
     /// Once the heart beats, and since when.
-    board: Arc<std::sync::OnceLock<(Arc<Board>, tokio::time::Instant)>>,
-    checkup: Arc<Checkup>,
+    board: Arc<std::sync::OnceLock<(Arc<HeartbeatTable>, tokio::time::Instant)>>,
+    checkup: Arc<HealthCheck>,
     dataplane: SharedDataplane,
     disks: Arc<podium_disks::Disks>,
     ranges: Ranges,
-    families: watch::Receiver<Families>,
+    families: watch::Receiver<ClusterCidrs>,
     overlay: OverlayMode,
     /// What the name server has seen: counts, and who is silent.
-    dns: Arc<podium_dns::Observed>,
+    dns: Arc<podium_dns::DnsStats>,
     /// Between the API and the shipper.
     spans: Arc<podium_telemetry::spans::Spans>,
 }
@@ -130,14 +130,15 @@ pub(crate) async fn run() -> anyhow::Result<()> {
         .map_err(|_| anyhow::anyhow!("TLS is set up twice"))?;
     let (config, status) = init_client::introduce().await?;
     let machine = init_client::listen()?;
-    let said = Said::start(&machine, status.hostname, config.timings.factor.max(1), started);
+    let said =
+        ReportedState::start(&machine, status.hostname, config.timings.factor.max(1), started);
     let options = Options {
         state: STATE.into(),
         expect: config.cluster.expect,
         encrypts: crate::store_key_rotation::is_the_only_version(&status.slots),
         factor: config.timings.factor.max(1),
     };
-    let opened = Opened::open(options).await?;
+    let opened = OpenedMachine::open(options).await?;
     tracing::info!(milliseconds = started.elapsed().as_millis(), "the store is open");
     let failure = opened.failure();
     let (anew, mut begins_anew) = watch::channel(None);
@@ -155,11 +156,11 @@ pub(crate) async fn run() -> anyhow::Result<()> {
 async fn enter(
     config: MachineConfig,
     mut machine: InitEvents,
-    opened: Opened,
-    said: Said,
-    (started, anew): (Instant, Anew),
+    opened: OpenedMachine,
+    said: ReportedState,
+    (started, anew): (Instant, RestartSender),
 ) -> anyhow::Result<()> {
-    let Said { name: named, no_place, trouble, cut_off, registered, checkup } = said;
+    let ReportedState { name: named, no_place, trouble, cut_off, registered, checkup } = said;
     wait_for_address(&mut machine).await;
     // With an address comes what DHCP calls the machine.
     let (_, machine_status) = init_client::introduce().await?;
@@ -167,7 +168,7 @@ async fn enter(
     let name =
         node_name::keep(&Path::new(STATE).join("identity"), configured, &machine_status.hostname)?;
     named.send_replace(name.clone());
-    let meeting = Meeting {
+    let meeting = DiscoveryConfig {
         name: name.clone(),
         token: config.cluster.token.as_bytes().to_vec(),
         voter_token: config.cluster.voter_token.as_ref().map(|it| it.as_bytes().to_vec()),
@@ -198,7 +199,7 @@ async fn enter(
     let Membership { state, mirror, client, published, directory, voter, node_pods } = membership;
     let ranges = Ranges::new(&config, node_pods)?;
     let overlay = overlay::mode(config.cluster.overlay, &Path::new(STATE).join("identity"))?;
-    let parts = Parts {
+    let parts = NodeContext {
         families: ip_families::follow(Arc::clone(&state), ranges.ipv4()),
         disks: storage::open(&config),
         config,
@@ -255,13 +256,13 @@ async fn wait_for_address(machine: &mut InitEvents) {
     }
 }
 
-impl Parts {
+impl NodeContext {
     async fn start(mut self, registered: watch::Sender<bool>) -> anyhow::Result<()> {
         podium_images::set_panic_boundary(|work| {
-            let _logged = podium_types::containment::contain("images", work);
+            let _logged = podium_types::panic_containment::contain("images", work);
         });
         let images = self.open_images()?;
-        let progress = Progress::new(&self.name, self.directory.clone());
+        let progress = DrainProgress::new(&self.name, self.directory.clone());
         if self.voter.is_some() {
             tokio::spawn(Arc::clone(&progress).follow(Arc::clone(&self.state)));
         }
@@ -303,7 +304,7 @@ impl Parts {
         let (copies, machine) =
             self.start_recorder(Arc::clone(&os), agent.clone(), images, progress);
         let sessions = Sessions {
-            names: Names::follow(self.directory.clone()),
+            names: KeyIndex::follow(self.directory.clone()),
             voters: self.cluster.voters.clone(),
             desk: self.voter.as_ref().map(|voter| {
                 let members = self.cluster.former.members();
@@ -356,10 +357,10 @@ impl Parts {
     fn start_leading(
         &self,
         voter: &VoterParts,
-        board: Arc<Board>,
+        board: Arc<HeartbeatTable>,
         machines: Arc<dyn MachineStreams>,
     ) {
-        let leading = Leading {
+        let leading = ControllerManager {
             store: Arc::clone(&self.state),
             pipeline: voter.pipeline.clone(),
             settings: Settings {
@@ -369,18 +370,24 @@ impl Parts {
                 ..Settings::default()
             },
             port: API_PORT,
-            seats: Some(Seats {
+            seats: Some(VoterManager {
                 electorate: voter.store.clone(),
                 ids: Arc::new(|_| MemberId(SystemIds.random() as u64)),
-                patience: Patience::default(),
+                patience: VoterTimeouts::default(),
                 most: self.config.cluster.voters.map(|most| most as usize),
             }),
         };
         let aggregator = Arc::clone(&voter.aggregator);
         let metrics = Arc::clone(&voter.metrics);
-        let here = Arc::new(Here { servers: self.servers(), board, machines, aggregator, metrics });
+        let here = Arc::new(NodeLeaderEnv {
+            servers: self.servers(),
+            board,
+            machines,
+            aggregator,
+            metrics,
+        });
         self.lead(voter, leading, here);
-        tokio::spawn(manifests::run(manifests::Maker {
+        tokio::spawn(manifests::run(manifests::ManifestInstaller {
             manifests: self.config.cluster.manifests.clone(),
             pipeline: voter.pipeline.clone(),
             client: Arc::clone(&self.client),
@@ -415,9 +422,13 @@ impl Parts {
     }
 
     /// Tells the voters that this node lives, and hears the others.
-    fn start_heart(&self, registered: &watch::Sender<bool>, progress: Arc<Progress>) -> Arc<Board> {
+    fn start_heart(
+        &self,
+        registered: &watch::Sender<bool>,
+        progress: Arc<DrainProgress>,
+    ) -> Arc<HeartbeatTable> {
         let timings = Timings::default().scaled(self.config.timings.factor);
-        let board = Board::new(&self.name, timings, Arc::clone(&self.clock), progress);
+        let board = HeartbeatTable::new(&self.name, timings, Arc::clone(&self.clock), progress);
         self.board.get_or_init(|| (Arc::clone(&board), tokio::time::Instant::now()));
         let voters = derived(&self.directory, &self.machine.addresses, |directory, _| {
             let voters = directory.iter().filter(|(_, entry)| entry.voter);
@@ -427,7 +438,7 @@ impl Parts {
             way: Arc::clone(&self.cluster.uplink),
             directory: self.directory.clone(),
         };
-        let heart = Heart {
+        let heart = HeartbeatSender {
             board: Arc::clone(&board),
             voters,
             reach: Arc::new(reach),
@@ -435,7 +446,10 @@ impl Parts {
             cut_off: self.cut_off.clone(),
         };
         tokio::spawn(heart.run());
-        tokio::spawn(crowd::follow(Arc::downgrade(&self.cluster.peers), self.directory.clone()));
+        tokio::spawn(large_cluster::follow(
+            Arc::downgrade(&self.cluster.peers),
+            self.directory.clone(),
+        ));
         board
     }
 
@@ -447,7 +461,11 @@ impl Parts {
         Images::open(folder, config).context("open the images")
     }
 
-    async fn start_agent(&self, images: Images, progress: Arc<Progress>) -> anyhow::Result<Agent> {
+    async fn start_agent(
+        &self,
+        images: Images,
+        progress: Arc<DrainProgress>,
+    ) -> anyhow::Result<Agent> {
         let addresses = pod_network::for_pods(&self.machine.addresses.borrow());
         let mut config =
             AgentConfig::shipped(self.name.clone(), addresses, vec![IpAddr::V4(self.ranges.dns)]);
@@ -461,7 +479,7 @@ impl Parts {
             file,
             (Arc::clone(&store), progress),
         )?;
-        let neighbourhood = Neighbourhood {
+        let neighbourhood = PeerSelector {
             name: self.name.clone(),
             client: Arc::clone(&self.client),
             state: Arc::clone(&self.state),
@@ -473,8 +491,8 @@ impl Parts {
             drivers,
             storage: Arc::new(podium_node_storage::pvc_client::Storage::new(&store, &self.client)),
             objects: Arc::new(Replica::new(store)),
-            statuses: Arc::new(Statuses::new(Arc::clone(&self.client))),
-            events: Arc::new(Events::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
+            statuses: Arc::new(StatusWriter::new(Arc::clone(&self.client))),
+            events: Arc::new(EventWriter::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
             network: Arc::new(self.start_filter(network)?),
             images: Arc::new(LocalImages::new(images, neighbourhood)),
             tokens: Arc::new(PodTokens {
@@ -494,7 +512,7 @@ impl Parts {
     fn servers(&self) -> watch::Receiver<Vec<IpAddr>> {
         let name = self.name.clone();
         derived(&self.directory, &self.machine.addresses, move |directory, own| {
-            directory::servers(directory, &name, own)
+            machine_directory::servers(directory, &name, own)
         })
     }
 
@@ -502,7 +520,7 @@ impl Parts {
     fn server_names(&self) -> watch::Receiver<ServerNames> {
         let (node, service, pods) = (self.name.clone(), self.ranges.kubernetes, self.ranges.node);
         derived(&self.directory, &self.machine.addresses, move |directory, own| {
-            let others = || directory::named(directory).filter(|(name, _)| **name != node);
+            let others = || machine_directory::named(directory).filter(|(name, _)| **name != node);
             let mut machine = own.to_vec();
             machine.push(IpAddr::V4(pods));
             ServerNames {
@@ -524,7 +542,7 @@ impl Parts {
         })
     }
 
-    fn registration(&self, agent: Agent, os: &Os) -> Registration {
+    fn registration(&self, agent: Agent, os: &OsUpgrader) -> Registration {
         let (findings, path_mtu) = self.start_symptoms(agent.clone());
         Registration {
             client: Arc::clone(&self.client),
@@ -538,10 +556,10 @@ impl Parts {
             voter: self.is_voter(),
             machine: self.machine_status.clone(),
             addresses: self.machine.addresses.clone(),
-            overlay: Published::new(&self.overlay),
+            overlay: OverlayEndpoint::new(&self.overlay),
             os: os.status(),
             store_key: self.start_rotator(os),
-            marks: Marks::of(&self.config.machine),
+            marks: LabelsAndTaints::of(&self.config.machine),
             in_cloud: self.config.cluster.external_cloud,
             config_stays: self.machine.config_stays.clone(),
         }
@@ -551,24 +569,24 @@ impl Parts {
         &self,
         voter: &VoterParts,
         (streams, machine): (Arc<dyn PodStreams>, Arc<dyn MachineStreams>),
-        board: Arc<Board>,
+        board: Arc<HeartbeatTable>,
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
         let admin = AdminKey(self.config.cluster.admin_key.clone());
         let names = self.with_api_names(self.server_names());
-        let shown = Shown::start(Arc::clone(&voter.authority), names)?;
+        let shown = ServingCertificate::start(Arc::clone(&voter.authority), names)?;
         let (roots, own) = (Arc::clone(&voter.authority), shown.clone());
         let token = self.config.cluster.token.as_bytes();
-        let prover = Prover::new(token, move || roots.pem(), move || own.certificate());
+        let prover = CaDiscoveryHandler::new(token, move || roots.pem(), move || own.certificate());
         let authority = OpenPath {
-            path: podium_init::authority::PATH,
-            parameter: podium_init::authority::NONCE_PARAMETER,
+            path: podium_init::ca_discovery::PATH,
+            parameter: podium_init::ca_discovery::NONCE_PARAMETER,
             answer: Box::new(move |nonce| prover.answer(nonce)),
         };
         let pipeline = voter.pipeline.clone().with_beats(board);
         let server = Server::with_open_path(pipeline, streams, Some(authority));
         let acceptor = self.secure(voter, &server, shown, &admin)?;
-        server.recover_by(Arc::new(Recoverer {
+        server.recover_by(Arc::new(QuorumRecovery {
             name: self.name.clone(),
             former: Arc::clone(&self.cluster.former),
             store: Arc::clone(&voter.store),
@@ -579,7 +597,7 @@ impl Parts {
         server.audit_into(AUDIT_FOLDER.into());
         server.observe_by(voter.metrics.clone(), Arc::clone(&self.spans));
         voter.aggregate(&server);
-        server.certify_by(Arc::clone(&voter.authority) as Arc<dyn Certifier>);
+        server.certify_by(Arc::clone(&voter.authority) as Arc<dyn ClientCertSigner>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener =
             podium_peer::bind(address).with_context(|| format!("serve the API at {address}"))?;
@@ -604,9 +622,9 @@ async fn hand_over(store: &RaftStore) {
 
 /// What follows from the machines of the cluster and this machine's addresses, kept true.
 fn derived<T: PartialEq + Send + Sync + 'static>(
-    directory: &watch::Receiver<Directory>,
+    directory: &watch::Receiver<MachineDirectory>,
     addresses: &watch::Receiver<Vec<IpAddr>>,
-    from: impl Fn(&Directory, &[IpAddr]) -> T + Send + 'static,
+    from: impl Fn(&MachineDirectory, &[IpAddr]) -> T + Send + 'static,
 ) -> watch::Receiver<T> {
     let (mut directory, mut addresses) = (directory.clone(), addresses.clone());
     let (sender, receiver) =

@@ -10,22 +10,22 @@ use futures::stream::{BoxStream, StreamExt as _};
 use podium_api::http::Aggregator;
 use podium_api::machines::MachineStreams;
 use podium_controllers::driver::{Backlog, Driver, Input};
-use podium_controllers::health::Health;
-use podium_leader::{Attempts, Surroundings};
+use podium_controllers::node_health::NodeHealth;
+use podium_leader::{LeaderEnv, SchedulingAttempts};
 use podium_node_telemetry::metrics::voter::VoterMetrics;
-use podium_types::containment::contain_future;
-use podium_types::kinds::autoscaling::inquiry::{Answer, Question};
-use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_types::kinds::autoscaling::metric_query::{MetricQuery, MetricResult};
+use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
+use podium_types::panic_containment::contain_future;
 use podium_types::{Now, ObjectKey};
-use podium_uplink::heartbeat::Board;
+use podium_uplink::heartbeat::HeartbeatTable;
 use tokio::sync::watch;
 
 /// This machine, as a leader sees it.
-pub(crate) struct Here {
+pub(crate) struct NodeLeaderEnv {
     /// Where the cluster's API is served.
     pub(crate) servers: watch::Receiver<Vec<IpAddr>>,
     /// The nodes' beats.
-    pub(crate) board: Arc<Board>,
+    pub(crate) board: Arc<HeartbeatTable>,
     /// Who is asked what pods use.
     pub(crate) machines: Arc<dyn MachineStreams>,
     /// Who is asked for other metrics.
@@ -34,7 +34,7 @@ pub(crate) struct Here {
     pub(crate) metrics: Arc<VoterMetrics>,
 }
 
-impl Surroundings for Here {
+impl LeaderEnv for NodeLeaderEnv {
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
         tokio::time::sleep(span).boxed()
     }
@@ -55,7 +55,7 @@ impl Surroundings for Here {
     }
 
     fn prepare(&self, driver: Driver, now: Now) -> Driver {
-        let health = Health::new(self.board.timings(), self.board.name(), now.monotonic);
+        let health = NodeHealth::new(self.board.timings(), self.board.name(), now.monotonic);
         driver.judging(health, now)
     }
 
@@ -66,11 +66,15 @@ impl Surroundings for Here {
     fn measure(&self, node: &str) -> BoxFuture<'static, Option<Summary>> {
         let (machines, node) = (Arc::clone(&self.machines), node.to_owned());
         // In a task of its own: handshakes and answers are not to keep the leader from its beats.
-        let ask = async move { machines.usage(&node, Depth::Load).await.ok() };
+        let ask = async move { machines.usage(&node, StatsDetail::Load).await.ok() };
         async move { tokio::spawn(ask).await.ok()? }.boxed()
     }
 
-    fn read_metric(&self, namespace: &str, question: &Question) -> BoxFuture<'static, Answer> {
+    fn read_metric(
+        &self,
+        namespace: &str,
+        question: &MetricQuery,
+    ) -> BoxFuture<'static, MetricResult> {
         let aggregator = Arc::clone(&self.aggregator);
         let (namespace, question) = (namespace.to_owned(), question.clone());
         // In a task of its own, likewise.
@@ -83,7 +87,7 @@ impl Surroundings for Here {
         async move { tokio::spawn(ask).await.map_err(|error| error.to_string())? }.boxed()
     }
 
-    fn scheduled(&self, attempts: Attempts) {
+    fn scheduled(&self, attempts: SchedulingAttempts) {
         self.metrics.scheduled(attempts);
     }
 

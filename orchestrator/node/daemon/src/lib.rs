@@ -45,10 +45,10 @@ use podium_init::stderr;
 const _: () = assert!(
     cfg!(debug_assertions)
         || !(podium_store::PLANTED_BUGS
-            || podium_api::bugs::PLANTED_BUGS
-            || podium_controllers::bugs::PLANTED_BUGS
-            || podium_bootstrap::bugs::PLANTED_BUGS
-            || podium_leader::bugs::PLANTED_BUGS)
+            || podium_api::planted_bugs::PLANTED_BUGS
+            || podium_controllers::planted_bugs::PLANTED_BUGS
+            || podium_bootstrap::planted_bugs::PLANTED_BUGS
+            || podium_leader::planted_bugs::PLANTED_BUGS)
 );
 
 /// Threads for everything that is not blocking. Two keep a slow peer from holding up a probe; more would only cost memory
@@ -71,7 +71,7 @@ pub fn run(mode: Mode) -> ExitCode {
     logging::start();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
-        .global_queue_interval(podium_uplink::crowd::QUEUES_IN_TURN)
+        .global_queue_interval(podium_uplink::large_cluster::QUEUES_IN_TURN)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .enable_all()
         .build();

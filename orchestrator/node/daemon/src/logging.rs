@@ -1,7 +1,7 @@
 //! Log output and its filter (`podium.log=` on the kernel command line).
 
+use podium_init::flight_recorder::kmsg::KmsgWriter;
 use podium_init::log_filter::{ENVIRONMENT_VARIABLE, KERNEL_PARAMETER};
-use podium_init::recorder::kmsg::Voice;
 use podium_init::stderr;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
@@ -10,7 +10,7 @@ use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 /// What is logged. Two libraries tell more than an operator wants to read.
 const LOG_FILTER: &str = "info,openraft=error,hickory_server=warn";
 /// The kernel's log, from which the flight recorder has its lines.
-static KERNEL_LOG: Voice = Voice::new("node");
+static KERNEL_LOG: KmsgWriter = KmsgWriter::new("node");
 
 /// The target prefixes of the daemon's own crates, for which the target `node` stands in a filter.
 const NODE_TARGETS: [&str; 5] =

@@ -18,15 +18,15 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
 use podium_api::machines::{
-    BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, MetricsPage, Order,
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams, MetricsEndpoint,
 };
 use podium_api::streams::Connection;
 use podium_node_common::peer_session;
 use podium_node_telemetry::crash_log::keepers;
 use podium_peer::{Peers, Protocol};
 use podium_types::OsImage;
-use podium_types::kinds::metrics::summary::{Depth, Summary};
-use podium_uplink::directory::Directory;
+use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
+use podium_uplink::machine_directory::MachineDirectory;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -52,7 +52,7 @@ pub(crate) struct Machines {
     /// The way to the others.
     pub(crate) peers: Arc<Peers>,
     /// Their keys.
-    pub(crate) directory: watch::Receiver<Directory>,
+    pub(crate) directory: watch::Receiver<MachineDirectory>,
 }
 
 impl Machines {
@@ -123,7 +123,11 @@ impl MachineStreams for Machines {
         })
     }
 
-    fn order<'a>(&'a self, machine: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+    fn order<'a>(
+        &'a self,
+        machine: &'a str,
+        order: MachineCommand,
+    ) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move {
             if machine == self.name {
                 return self.local.order(machine, order).await;
@@ -144,7 +148,7 @@ impl MachineStreams for Machines {
     fn usage<'a>(
         &'a self,
         machine: &'a str,
-        depth: Depth,
+        depth: StatsDetail,
     ) -> BoxFuture<'a, Result<Summary, Status>> {
         Box::pin(async move {
             if machine == self.name {
@@ -154,7 +158,7 @@ impl MachineStreams for Machines {
                 async { remote::machine_usage(self.open(machine).await?, machine, depth).await };
             let late =
                 || Status::service_unavailable(format!("{machine} does not say what it uses"));
-            let limit = if depth == Depth::Load { MEASURING } else { COUNTING };
+            let limit = if depth == StatsDetail::Load { MEASURING } else { COUNTING };
             tokio::time::timeout(limit, ask).await.map_err(|_| late())?
         })
     }
@@ -176,7 +180,7 @@ impl MachineStreams for Machines {
     fn metrics<'a>(
         &'a self,
         machine: &'a str,
-        page: MetricsPage,
+        page: MetricsEndpoint,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
         Box::pin(async move {
             if machine == self.name {

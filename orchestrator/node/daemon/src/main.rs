@@ -7,7 +7,7 @@ use podium_node::Mode;
 
 fn main() -> ExitCode {
     podium_init::stderr::abort_on_panic();
-    podium_types::containment::install(podium_node_common::quarantine::log);
+    podium_types::panic_containment::install(podium_node_common::quarantine::log);
     match std::env::args().nth(1).as_deref() {
         Some(podium_cel::ROLE) => podium_cel::serve(),
         Some(podium_gateway::process::ROLE) => podium_node_network::gateway::process::serve(),

@@ -17,13 +17,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use podium_bootstrap::Fingerprint;
-use podium_init::maintenance::{Answer, Ask, CALL, CONFIG_URL, Description, FRAME_BYTES, IMAGE};
+use podium_init::maintenance::{
+    CALL, CONFIG_URL, FRAME_BYTES, IMAGE, MachineDescription, MaintenanceRequest,
+    MaintenanceResponse,
+};
 use podium_init::protocol::{Client, NodeReport, Request, StateStatus};
 use podium_init::{config, hardware};
-use podium_limits::{Bounds, Strangers};
+use podium_limits::{QuotaLimits, UnauthenticatedPool};
 use podium_node_common::http_client;
 use podium_node_common::init_client::{self, InitEvents, ask};
-use podium_peer::setup::{End, LONG_PATIENCE, PATIENCE, PORT};
+use podium_peer::maintenance::{LONG_PATIENCE, MaintenanceEndpoint, PATIENCE, PORT};
 use podium_peer::{Session, frame};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, UdpSocket};
@@ -33,7 +36,7 @@ use tokio::time::{sleep, timeout};
 /// Between two tries for a config, and two calls to the network.
 const AGAIN: Duration = Duration::from_secs(3);
 /// Of those who have connected, and not had their turn.
-const SESSIONS: Bounds = Bounds { all: 16, each: 4 };
+const SESSIONS: QuotaLimits = QuotaLimits { all: 16, each: 4 };
 /// What the larger EFI system partition takes three of.
 const IMAGE_BYTES_MAX: usize = 85 << 20;
 
@@ -58,7 +61,7 @@ async fn get_going(mut machine: InitEvents) -> anyhow::Result<()> {
     if !is_locked && fetch().await {
         return std::future::pending().await;
     }
-    let end = End::new()?;
+    let end = MaintenanceEndpoint::new()?;
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
     let what = if is_locked { "unlock" } else { "setup" };
     let fingerprint = end.fingerprint();
@@ -150,9 +153,9 @@ fn keep_image(image: &[u8]) -> anyhow::Result<()> {
         .context("there is no room for the image")
 }
 
-async fn describe() -> anyhow::Result<Description> {
+async fn describe() -> anyhow::Result<MachineDescription> {
     let status = ask(Client::status).await?;
-    Ok(Description {
+    Ok(MachineDescription {
         hostname: status.hostname,
         version: status.version,
         hardware: hardware::summary(),
@@ -170,9 +173,9 @@ async fn describe() -> anyhow::Result<Description> {
 /// Who has had the last word about [`IMAGE`].
 type Sender = Option<Fingerprint>;
 
-async fn serve(listener: TcpListener, end: End) {
+async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
     // One at a time changes anything.
-    let (places, turn) = (Strangers::new(SESSIONS), Arc::new(Mutex::new(None)));
+    let (places, turn) = (UnauthenticatedPool::new(SESSIONS), Arc::new(Mutex::new(None)));
     loop {
         let Ok((stream, remote)) = listener.accept().await else { continue };
         let (closer, closed) = oneshot::channel::<()>();
@@ -208,10 +211,14 @@ fn keep_own_image(image: &Path, sender: &mut Sender, now: Fingerprint) -> std::i
     Ok(())
 }
 
-async fn converse(mut session: Session, asked: Ask, sender: &mut Sender) -> anyhow::Result<()> {
+async fn converse(
+    mut session: Session,
+    asked: MaintenanceRequest,
+    sender: &mut Sender,
+) -> anyhow::Result<()> {
     let (answer, then) = answer(asked, &mut session, sender)
         .await
-        .unwrap_or_else(|error| (Answer::Refused(format!("{error:#}")), None));
+        .unwrap_or_else(|error| (MaintenanceResponse::Refused(format!("{error:#}")), None));
     frame::say(&mut session.stream, &answer, PATIENCE).await?;
     if let Some(request) = then {
         // It ends this process, and may change the address: first the answer has to arrive, which the other end shows by leaving.
@@ -223,26 +230,33 @@ async fn converse(mut session: Session, asked: Ask, sender: &mut Sender) -> anyh
 
 /// The answer, and what PID 1 is told once that has arrived.
 async fn answer(
-    asked: Ask,
+    asked: MaintenanceRequest,
     session: &mut Session,
     sender: &mut Sender,
-) -> anyhow::Result<(Answer, Option<Request>)> {
+) -> anyhow::Result<(MaintenanceResponse, Option<Request>)> {
     let description = describe().await?;
     let waits = description.challenge.is_none() && ask(Client::config).await?.is_none();
-    if waits && matches!(asked, Ask::Image { .. } | Ask::Config { .. }) {
+    if waits
+        && matches!(asked, MaintenanceRequest::Image { .. } | MaintenanceRequest::Config { .. })
+    {
         keep_own_image(IMAGE.as_ref(), sender, session.fingerprint)?;
     }
     let said = match asked {
-        Ask::Describe => return Ok((Answer::Description(description), None)),
-        Ask::Unlock { secret } => {
+        MaintenanceRequest::Describe => {
+            return Ok((MaintenanceResponse::Description(description), None));
+        }
+        MaintenanceRequest::Unlock { secret } => {
             ask(move |init| init.call(&Request::Unlock { secret, dry_run: true })).await?;
             let then = Request::Unlock { secret, dry_run: false };
-            return Ok((Answer::Done("opens its STATE, and goes on".to_owned()), Some(then)));
+            return Ok((
+                MaintenanceResponse::Done("opens its STATE, and goes on".to_owned()),
+                Some(then),
+            ));
         }
-        Ask::Image { .. } | Ask::Config { .. } if !waits => {
-            return Ok((Answer::Taken, None));
+        MaintenanceRequest::Image { .. } | MaintenanceRequest::Config { .. } if !waits => {
+            return Ok((MaintenanceResponse::Taken, None));
         }
-        Ask::Image { bytes } => {
+        MaintenanceRequest::Image { bytes } => {
             ensure!(
                 bytes <= IMAGE_BYTES_MAX as u64,
                 "an image has at most {IMAGE_BYTES_MAX} bytes"
@@ -251,14 +265,14 @@ async fn answer(
             timeout(LONG_PATIENCE, session.stream.read_exact(&mut image)).await??;
             keep_image(&image).map(|()| "has the image".to_owned())?
         }
-        Ask::Config { text, dry_run: true } => consider(text).await?,
-        Ask::Config { text, dry_run } => {
+        MaintenanceRequest::Config { text, dry_run: true } => consider(text).await?,
+        MaintenanceRequest::Config { text, dry_run } => {
             let said = consider(text.clone()).await?;
             let then = Request::Configure { text, limit: Duration::ZERO, dry_run };
-            return Ok((Answer::Done(said), Some(then)));
+            return Ok((MaintenanceResponse::Done(said), Some(then)));
         }
     };
-    Ok((Answer::Done(said), None))
+    Ok((MaintenanceResponse::Done(said), None))
 }
 
 async fn tell(from: SocketAddr, request: Request) {

@@ -22,15 +22,15 @@ use std::time::Duration;
 
 use podium_api::client::SharedClient;
 use podium_api::pipeline::{FieldValidation, WriteOptions};
-use podium_api::{Pipeline, Status, Target, User, shipped};
+use podium_api::{Pipeline, Status, Target, User, builtin_objects};
 use podium_init::config::Manifests;
 use podium_node_common::events;
 use podium_store::{Guard, Operation, Record, StoreError, Transaction, TransactionId};
 use podium_types::kinds::{self, resources};
-use podium_types::{GroupResource, Notice, ObjectKey, Regarding, Severity, namespace, object};
+use podium_types::{EventRecord, GroupResource, ObjectKey, Regarding, Severity, namespace, object};
 use serde_json::Value;
 
-use apply_once::Once;
+use apply_once::CreateOnceStore;
 
 /// That the config's manifests were taken over; outside of `/registry/`, where no object of the API is.
 const MARK: &str = "/podium/manifests";
@@ -46,7 +46,7 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 const QUIET_ATTEMPTS: u32 = 3;
 
 /// What making them needs.
-pub(crate) struct Maker {
+pub(crate) struct ManifestInstaller {
     pub(crate) manifests: Manifests,
     pub(crate) pipeline: Pipeline,
     /// For Events.
@@ -55,7 +55,7 @@ pub(crate) struct Maker {
 
 /// What came of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum CreateOutcome {
     Made,
     /// Somebody else has made one of that name.
     Exists,
@@ -65,20 +65,20 @@ enum Verdict {
     Waits,
 }
 
-fn judge(result: &Result<(), Status>) -> Verdict {
-    let Err(status) = result else { return Verdict::Made };
+fn judge(result: &Result<(), Status>) -> CreateOutcome {
+    let Err(status) = result else { return CreateOutcome::Made };
     match status.code {
-        _ if status.outcome_unknown => Verdict::Waits,
-        409 if status.reason == "AlreadyExists" => Verdict::Exists,
-        400 | 405 | 413 | 415 | 422 => Verdict::Refused,
+        _ if status.outcome_unknown => CreateOutcome::Waits,
+        409 if status.reason == "AlreadyExists" => CreateOutcome::Exists,
+        400 | 405 | 413 | 415 | 422 => CreateOutcome::Refused,
         // No such kind. A missing namespace has a name, and may come.
-        404 if status.details.name.is_empty() => Verdict::Refused,
-        _ => Verdict::Waits,
+        404 if status.details.name.is_empty() => CreateOutcome::Refused,
+        _ => CreateOutcome::Waits,
     }
 }
 
 /// Makes them whenever this member leads, until all are made.
-pub(crate) async fn run(maker: Maker) {
+pub(crate) async fn run(maker: ManifestInstaller) {
     let (mut attempt, mut wait) = (0_u32, RETRY_MIN);
     loop {
         let standing = maker.pipeline.store().standing();
@@ -98,7 +98,7 @@ pub(crate) async fn run(maker: Maker) {
     }
 }
 
-impl Maker {
+impl ManifestInstaller {
     /// Tries all that are not made yet; gives how many are left.
     async fn rounds(&self, attempt: u32) -> Result<usize, StoreError> {
         let standard = self.round_of(STANDARD, attempt).await?;
@@ -114,7 +114,7 @@ impl Maker {
         let prefix = format!("{mark}/");
         let waiting: Vec<Arc<Record>> = store.read().await?.range(&prefix).cloned().collect();
         let needs = |it: &Arc<Record>| {
-            serde_json::from_slice(&it.value).is_ok_and(|it| shipped::is_needed_by(&it))
+            serde_json::from_slice(&it.value).is_ok_and(|it| builtin_objects::is_needed_by(&it))
         };
         if waiting.iter().any(needs) {
             // What fails is told and tried again there. Whose kind is missing waits; the others do not wait with it.
@@ -171,17 +171,19 @@ impl Maker {
         let verdict = judge(&result);
         let message = result.err().map(|status| status.message).unwrap_or_default();
         match verdict {
-            Verdict::Made => return Ok(true),
+            CreateOutcome::Made => return Ok(true),
             // An attempt whose answer was lost may have made it.
-            Verdict::Exists if self.is_settled(&record.key).await? => return Ok(true),
-            Verdict::Exists | Verdict::Refused => {
+            CreateOutcome::Exists if self.is_settled(&record.key).await? => return Ok(true),
+            CreateOutcome::Exists | CreateOutcome::Refused => {
                 self.tell(&document, &message).await;
                 let delete = Operation::Delete { key: Arc::clone(&record.key) };
                 self.transact(Vec::new(), vec![delete]).await?;
                 return Ok(true);
             }
-            Verdict::Waits if attempt == QUIET_ATTEMPTS => self.tell(&document, &message).await,
-            Verdict::Waits => {}
+            CreateOutcome::Waits if attempt == QUIET_ATTEMPTS => {
+                self.tell(&document, &message).await
+            }
+            CreateOutcome::Waits => {}
         }
         Ok(false)
     }
@@ -191,7 +193,7 @@ impl Maker {
     }
 
     async fn make(&self, key: &Arc<str>, document: &Value) -> Result<(), Status> {
-        let once = Once::new(Arc::clone(self.pipeline.store()), Arc::clone(key));
+        let once = CreateOnceStore::new(Arc::clone(self.pipeline.store()), Arc::clone(key));
         let pipeline = self.pipeline.clone().with_store(Arc::new(once));
         let (group, version) = group_version(document);
         let resources = pipeline.resources();
@@ -220,7 +222,7 @@ impl Maker {
         let (kind, name) = (text(&["kind"]), text(&["metadata", "name"]));
         tracing::error!(kind, name, message, "the cluster cannot make what its config has for it");
         let resource = GroupResource::named(group_version(document).0, &kind.to_lowercase());
-        let notice = Notice {
+        let notice = EventRecord {
             regarding: Regarding {
                 key: ObjectKey::new(resource, namespace_of(document), name),
                 api_version: text(&["apiVersion"]),

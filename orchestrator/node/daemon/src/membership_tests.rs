@@ -5,33 +5,35 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use podium_api::client::{Enrolment, SharedClient, Voter};
+use podium_api::client::{JoinRequest, LocalClient, SharedClient};
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::pipeline::WriteOptions;
 use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange, ReadOptions};
-use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::{LogOptions, NoPodStreams};
 use podium_api::{Pipeline, User, bootstrap};
-use podium_bootstrap::Joined;
-use podium_controllers::health::Timings;
+use podium_bootstrap::JoinResponse;
+use podium_controllers::node_health::Timings;
 use podium_images::Images;
 use podium_init::os_image::OsVersion;
 use podium_init::protocol::SlotsStatus;
 use podium_link::Cidr;
 use podium_membership::join_client;
-use podium_membership::join_server::Enroller;
-use podium_membership::startup::{Cluster, Meeting, Opened, Options};
-use podium_node_telemetry::crash_log::Copies;
+use podium_membership::join_server::JoinServer;
+use podium_membership::startup::{Cluster, DiscoveryConfig, OpenedMachine, Options};
+use podium_node_telemetry::crash_log::PeerLogs;
 use podium_peer::operator::{self, OperatorError};
-use podium_peer::{Pace, Protocol};
-use podium_pki::ca::Authority;
-use podium_store::{Electorate as _, Member, MemberChange, MemberId, Role, Roll, StoreHandle};
+use podium_peer::{PeerTimeouts, Protocol};
+use podium_pki::ca::CertificateAuthority;
+use podium_store::{
+    Member, MemberChange, MemberId, MembershipAdmin as _, MembershipSnapshot, Role, StoreHandle,
+};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_upgrade::Os;
-use podium_uplink::directory::Directory;
-use podium_uplink::heartbeat::Board;
+use podium_upgrade::OsUpgrader;
+use podium_uplink::endpoint_draining::DrainProgress;
+use podium_uplink::heartbeat::HeartbeatTable;
+use podium_uplink::machine_directory::MachineDirectory;
 use podium_uplink::voters::Keys;
-use podium_uplink::withdrawal::Progress;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -55,14 +57,14 @@ struct Node {
 }
 
 /// A machine on its way.
-struct Starting {
+struct StartingNode {
     at: usize,
     runtime: Runtime,
     started: tokio::task::JoinHandle<(Cluster, Pipeline, String, Cidr)>,
 }
 
 /// Machines with disks.
-struct Rack {
+struct TestCluster {
     disks: Vec<TempDir>,
     network: u8,
     expect: u32,
@@ -74,7 +76,7 @@ fn runtime() -> Runtime {
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
-impl Rack {
+impl TestCluster {
     /// `network`: no other test may use it at the same time.
     fn new(count: usize, network: u8) -> Self {
         let disks = (0..count).map(|_| tempfile::tempdir().expect("a folder")).collect();
@@ -95,12 +97,12 @@ impl Rack {
     }
 
     /// Switches a machine on.
-    fn begin(&self, at: usize, trouble: &watch::Sender<Option<String>>) -> Starting {
+    fn begin(&self, at: usize, trouble: &watch::Sender<Option<String>>) -> StartingNode {
         let runtime = runtime();
         let state = self.disks[at].path().to_owned();
         let options = Options { state, expect: self.expect, factor: 1, encrypts: true };
         let address = self.address(at);
-        let meeting = Meeting {
+        let meeting = DiscoveryConfig {
             name: format!("n{}", at + 1),
             token: TOKEN.to_vec(),
             voter_token: None,
@@ -112,13 +114,13 @@ impl Rack {
             trouble: trouble.clone(),
         };
         let started = runtime.spawn(start(options, meeting, trouble.clone()));
-        Starting { at, runtime, started }
+        StartingNode { at, runtime, started }
     }
 
     /// Waits until machines have their join_handler.
-    fn finish(&mut self, starting: Vec<Starting>) {
+    fn finish(&mut self, starting: Vec<StartingNode>) {
         let waiting = runtime();
-        for Starting { at, runtime, started } in starting {
+        for StartingNode { at, runtime, started } in starting {
             let started = waiting.block_on(async { tokio::time::timeout(DEADLINE, started).await });
             let (cluster, pipeline, authority, pods) =
                 started.unwrap_or_else(|_| panic!("n{} starts in time", at + 1)).expect("a node");
@@ -235,7 +237,7 @@ impl Rack {
     }
 
     /// Changes the members of the store, as they are then.
-    fn change(&self, change: impl Fn(&Roll) -> MemberChange) {
+    fn change(&self, change: impl Fn(&MembershipSnapshot) -> MemberChange) {
         let begun = Instant::now();
         loop {
             let leader = self.leader();
@@ -264,7 +266,7 @@ impl Rack {
     }
 }
 
-impl Drop for Rack {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         for at in 0..self.nodes.len() {
             self.off(at);
@@ -275,11 +277,12 @@ impl Drop for Rack {
 /// What a node does before it runs pods.
 async fn start(
     options: Options,
-    meeting: Meeting,
+    meeting: DiscoveryConfig,
     trouble: watch::Sender<Option<String>>,
 ) -> (Cluster, Pipeline, String, Cidr) {
     let (name, disk) = (meeting.name.clone(), options.state.clone());
-    let cluster = Opened::open(options).await.expect("opened").meet(meeting).await.expect("met");
+    let cluster =
+        OpenedMachine::open(options).await.expect("opened").meet(meeting).await.expect("met");
     let store: Arc<dyn StoreHandle> = cluster.store.clone();
     let config = PipelineConfig {
         pods: Some(PodRange {
@@ -294,11 +297,12 @@ async fn start(
         Arc::new(SystemIds),
         config,
     );
-    let (directory, clock) = (watch::channel(Directory::new()).1, Arc::new(SystemClock::default()));
-    let progress = Progress::new(&name, directory.clone());
-    let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), &name));
+    let (directory, clock) =
+        (watch::channel(MachineDirectory::new()).1, Arc::new(SystemClock::default()));
+    let progress = DrainProgress::new(&name, directory.clone());
+    let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), &name));
     let images = Images::open(disk.join("images"), podium_images::Config::default());
-    let os = Os::new(podium_upgrade::Parts {
+    let os = OsUpgrader::new(podium_upgrade::UpgradeContext {
         sources: podium_upgrade::Sources {
             name: name.clone(),
             state: Arc::clone(&store),
@@ -325,12 +329,12 @@ async fn start(
         measure: Box::new(|_| Box::pin(async { Err(std::io::ErrorKind::Unsupported.into()) })),
     };
     let copies =
-        Copies { name: name.clone(), folder: disk.join("copies"), machines: directory.clone() };
+        PeerLogs { name: name.clone(), folder: disk.join("copies"), machines: directory.clone() };
     let sessions = Sessions {
-        names: podium_uplink::names::Names::follow(directory),
+        names: podium_uplink::key_index::KeyIndex::follow(directory),
         voters: cluster.voters.clone(),
         desk: None,
-        board: Board::new(&name, Timings::default(), clock, progress),
+        board: HeartbeatTable::new(&name, Timings::default(), clock, progress),
         streams: Arc::new(NoPodStreams),
         os,
         machine: Arc::new(machine),
@@ -341,11 +345,11 @@ async fn start(
         let pods = joined.pods.parse().expect("a range");
         return (cluster, pipeline, joined.authority_pem, pods);
     }
-    let authority = Authority::obtain(&*store).await.expect("an authority").pem();
+    let authority = CertificateAuthority::obtain(&*store).await.expect("an authority").pem();
     let key = cluster.identity.key.public().to_vec();
-    let enrolment = Enrolment { name, key, voter: true, may_vote: true, in_cloud: false };
+    let enrolment = JoinRequest { name, key, voter: true, may_vote: true, in_cloud: false };
     let pods = join_client::enrol(&enrolment, &client, || store.local(), &trouble).await;
-    let admission = Enroller {
+    let admission = JoinServer {
         pipeline: pipeline.clone(),
         cluster: cluster.id,
         authority_pem: authority.clone(),
@@ -362,7 +366,7 @@ fn all_good() -> watch::Sender<Option<String>> {
 
 #[test]
 fn three_blank_machines_are_one_cluster_that_outlives_its_leader_and_a_power_cut() {
-    let mut rack = Rack::new(3, 1);
+    let mut rack = TestCluster::new(3, 1);
     rack.on(&[0, 1, 2], &all_good());
     let authorities: BTreeSet<_> = (0..3).map(|at| rack.node(at).authority.clone()).collect();
     assert_eq!(authorities.len(), 1, "one authority");
@@ -401,7 +405,7 @@ fn three_blank_machines_are_one_cluster_that_outlives_its_leader_and_a_power_cut
 
 #[test]
 fn two_machines_of_three_wait_and_say_who_is_missing() {
-    let mut rack = Rack::new(3, 2);
+    let mut rack = TestCluster::new(3, 2);
     let (trouble, mut told) = watch::channel(None);
     let waiting = runtime();
     let mut starting = vec![rack.begin(0, &trouble), rack.begin(1, &trouble)];
@@ -431,13 +435,13 @@ fn two_machines_of_three_wait_and_say_who_is_missing() {
 
 #[test]
 fn an_operator_has_two_of_three_form_a_cluster_and_the_third_joins_it() {
-    let mut rack = Rack::new(3, 5);
+    let mut rack = TestCluster::new(3, 5);
     let starting = vec![rack.begin(0, &all_good()), rack.begin(1, &all_good())];
     let addresses = [rack.address(0), rack.address(1)];
     let told = runtime().block_on(async {
         let told = async {
             loop {
-                match operator::form(&TOKEN, None, &addresses, Pace::default()).await {
+                match operator::form(&TOKEN, None, &addresses, PeerTimeouts::default()).await {
                     // They do not listen yet.
                     Err(OperatorError::Unreachable { .. }) => tokio::task::yield_now().await,
                     told => break told,
@@ -449,7 +453,7 @@ fn an_operator_has_two_of_three_form_a_cluster_and_the_third_joins_it() {
     assert_eq!(told.into_iter().collect::<BTreeSet<_>>().len(), 2);
     rack.finish(starting);
     assert_eq!(rack.node(0).cluster.store.status().membership.members.len(), 2);
-    let form = operator::form(&TOKEN, None, &addresses, Pace::default());
+    let form = operator::form(&TOKEN, None, &addresses, PeerTimeouts::default());
     let again = runtime().block_on(form).expect_err("they are in a cluster").to_string();
     assert!(again.contains("this machine belongs to cluster"), "{again}");
     rack.on(&[2], &all_good());
@@ -459,7 +463,7 @@ fn an_operator_has_two_of_three_form_a_cluster_and_the_third_joins_it() {
 
 #[test]
 fn a_machine_alone_is_a_cluster_without_anybody() {
-    let mut rack = Rack::new(1, 3);
+    let mut rack = TestCluster::new(1, 3);
     rack.on(&[0], &all_good());
     let pods = rack.node(0).pods;
     assert_eq!(pods.to_string(), "10.244.0.0/24");
@@ -470,7 +474,7 @@ fn a_machine_alone_is_a_cluster_without_anybody() {
 
 #[test]
 fn a_fourth_machine_joins_as_a_worker_and_keeps_its_place() {
-    let mut rack = Rack::new(4, 4);
+    let mut rack = TestCluster::new(4, 4);
     rack.on(&[0, 1, 2], &all_good());
     rack.on(&[3], &all_good());
     let worker = rack.node(3);
@@ -496,7 +500,7 @@ fn a_fourth_machine_joins_as_a_worker_and_keeps_its_place() {
 
 #[test]
 fn a_worker_takes_a_seat_in_the_store_and_a_voter_that_has_lost_its_own_works_on() {
-    let mut rack = Rack::new(4, 6);
+    let mut rack = TestCluster::new(4, 6);
     rack.on(&[0, 1, 2], &all_good());
     rack.furnish();
     rack.on(&[3], &all_good());
@@ -525,7 +529,7 @@ fn a_worker_takes_a_seat_in_the_store_and_a_voter_that_has_lost_its_own_works_on
     let mut lists = rack.node(leader).cluster.former.members();
     let node = rack.node(leaves);
     let (seating, store) = (Arc::clone(&node.cluster.seating), Arc::clone(&node.cluster.store));
-    let place = Joined {
+    let place = JoinResponse {
         cluster: node.cluster.id,
         authority_pem: node.authority.clone(),
         pods: node.pods.to_string(),

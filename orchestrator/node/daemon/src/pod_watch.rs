@@ -8,7 +8,7 @@ use podium_store::{Record, StoreHandle, WatchEvent};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey};
-use podium_uplink::follow::{Follower, News};
+use podium_uplink::informer::{Informer, InformerEvent};
 
 /// What the volumes of claims depend on, besides Secrets and the node's own Node.
 const STORAGE: [GroupResource; 4] = [
@@ -20,14 +20,14 @@ const STORAGE: [GroupResource; 4] = [
 
 /// Tells the agent about pods and what they refer to; never returns.
 pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String) -> ! {
-    let follow = |resource| Follower::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
+    let follow = |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
     let mut watched = follow(resources::PODS);
     let mut config_maps = follow(resources::CONFIG_MAPS);
     let mut secrets = follow(resources::SECRETS);
     let mut trust_bundles = follow(resources::CLUSTER_TRUST_BUNDLES);
     let mut storage = STORAGE.map(follow);
     let own = ObjectKey::new(resources::NODES, "", &node).storage_key();
-    let mut own = Follower::new(Arc::clone(&store), own);
+    let mut own = Informer::new(Arc::clone(&store), own);
     loop {
         let of_storage = storage.iter_mut().chain([&mut own]).map(|it| Box::pin(it.next()));
         let changes = tokio::select! {
@@ -44,13 +44,15 @@ pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String)
 }
 
 /// What the news say of this node's pods.
-fn pods(node: &str, news: &News) -> Vec<Change> {
+fn pods(node: &str, news: &InformerEvent) -> Vec<Change> {
     match news {
-        News::All(records) => {
+        InformerEvent::All(records) => {
             let bound = records.iter().filter_map(|record| bound(node, record));
             vec![Change::AllPods(bound.collect())]
         }
-        News::Changes(events) => events.iter().filter_map(|event| change(node, event)).collect(),
+        InformerEvent::Changes(events) => {
+            events.iter().filter_map(|event| change(node, event)).collect()
+        }
     }
 }
 
@@ -80,14 +82,14 @@ fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
 }
 
 /// The agent reads what it needs; it is only told which names to look at again.
-fn named(news: &News, change: impl Fn(String, String) -> Change) -> Vec<Change> {
+fn named(news: &InformerEvent, change: impl Fn(String, String) -> Change) -> Vec<Change> {
     keys(news).map(|key| change(key.namespace, key.name)).collect()
 }
 
-fn keys(news: &News) -> impl Iterator<Item = ObjectKey> {
+fn keys(news: &InformerEvent) -> impl Iterator<Item = ObjectKey> {
     let keys: Vec<&str> = match news {
-        News::All(records) => records.iter().map(|record| &*record.key).collect(),
-        News::Changes(events) => events.iter().map(|event| &*event.key).collect(),
+        InformerEvent::All(records) => records.iter().map(|record| &*record.key).collect(),
+        InformerEvent::Changes(events) => events.iter().map(|event| &*event.key).collect(),
     };
     keys.into_iter().filter_map(ObjectKey::parse)
 }

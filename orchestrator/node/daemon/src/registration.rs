@@ -14,11 +14,11 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use podium_agent::{Agent, NodeFacts, NodePressure};
 use podium_api::Status;
-use podium_api::seams::Clock;
+use podium_api::host_traits::Clock;
 use podium_init::protocol::Status as MachineStatus;
 use podium_node_common::events;
-use podium_node_health::problem_detector::Finding;
-use podium_node_network::overlay::Published;
+use podium_node_health::problem_detector::NodeProblem;
+use podium_node_network::overlay::OverlayEndpoint;
 use podium_pki::service_account_tokens;
 use podium_types::kind::resources;
 use podium_types::requirements::is_extended;
@@ -27,9 +27,9 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-use podium_api::client::{Enrolment, Refusal, SharedClient};
+use podium_api::client::{ApiError, JoinRequest, SharedClient};
 
-pub(crate) use labels_and_taints::Marks;
+pub(crate) use labels_and_taints::LabelsAndTaints;
 
 /// Facts change seldom (images, pressure); looking is cheap.
 const LOOK: Duration = Duration::from_secs(10);
@@ -101,18 +101,18 @@ pub(crate) struct Registration {
     pub(crate) voter: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) machine: MachineStatus,
     pub(crate) addresses: watch::Receiver<Vec<IpAddr>>,
-    pub(crate) overlay: Published,
+    pub(crate) overlay: OverlayEndpoint,
     /// What is in the machine's slots, and how far it is with the version that it should have.
     pub(crate) os: watch::Receiver<OsStatus>,
     /// With what its store is encrypted.
     pub(crate) store_key: watch::Receiver<Option<StoreKey>>,
     /// What its hardware and its config say of the Node. A taint cannot be taken back, so they wait until the config stays.
-    pub(crate) marks: Marks,
+    pub(crate) marks: LabelsAndTaints,
     pub(crate) config_stays: watch::Receiver<bool>,
     /// Whether a cloud's controller-manager completes the Node.
     pub(crate) in_cloud: bool,
     /// What is wrong with the machine: a condition each, for as long as it is so.
-    pub(crate) findings: watch::Receiver<Vec<Finding>>,
+    pub(crate) findings: watch::Receiver<Vec<NodeProblem>>,
     /// The largest packet that reaches its neighbours, while that is less than its link claims.
     pub(crate) path_mtu: watch::Receiver<Option<u16>>,
 }
@@ -161,7 +161,7 @@ impl Registration {
         }
     }
 
-    async fn write(&self, facts: &NodeFacts) -> Result<(), Refusal> {
+    async fn write(&self, facts: &NodeFacts) -> Result<(), ApiError> {
         let addresses = self.addresses.borrow().clone();
         let node = ObjectKey::new(resources::NODES, "", self.name.clone());
         let mut want = self.node(facts, &addresses);
@@ -181,7 +181,7 @@ impl Registration {
         self.update_status(&machine, want["status"].take()).await
     }
 
-    async fn mark(&self, key: &ObjectKey) -> Result<(), Refusal> {
+    async fn mark(&self, key: &ObjectKey) -> Result<(), ApiError> {
         let Some(mut node) = self.client.get(key).await? else { return Ok(()) };
         let provided =
             self.in_cloud && cloud_provider::provide(&mut node, &self.addresses.borrow());
@@ -200,7 +200,7 @@ impl Registration {
     }
 
     /// Says in the Machine's spec how others reach this node's pods, if it does not say so.
-    async fn publish(&self, key: &ObjectKey, addresses: &[IpAddr]) -> Result<(), Refusal> {
+    async fn publish(&self, key: &ObjectKey, addresses: &[IpAddr]) -> Result<(), ApiError> {
         let Some(mut present) = self.client.get(key).await? else {
             return Err(Status::not_found(&key.resource, &key.name).into());
         };
@@ -214,7 +214,7 @@ impl Registration {
     }
 
     /// Makes the object if it is not there.
-    async fn ensure(&self, key: &ObjectKey, want: &Value) -> Result<(), Refusal> {
+    async fn ensure(&self, key: &ObjectKey, want: &Value) -> Result<(), ApiError> {
         if self.client.get(key).await?.is_some() {
             return Ok(());
         }
@@ -226,7 +226,7 @@ impl Registration {
     }
 
     /// Writes the status if it differs.
-    async fn update_status(&self, key: &ObjectKey, mut status: Value) -> Result<(), Refusal> {
+    async fn update_status(&self, key: &ObjectKey, mut status: Value) -> Result<(), ApiError> {
         let Some(mut present) = self.client.get(key).await? else {
             return Err(Status::not_found(&key.resource, &key.name).into());
         };
@@ -249,7 +249,7 @@ impl Registration {
     }
 
     /// A condition that has not changed keeps its times, and so does the boot.
-    async fn keep_times(&self, key: &ObjectKey, want: &mut Value) -> Result<(), Refusal> {
+    async fn keep_times(&self, key: &ObjectKey, want: &mut Value) -> Result<(), ApiError> {
         let Some(present) = self.client.get(key).await? else { return Ok(()) };
         keep_boot(&present["status"], &mut want["status"]);
         let known = object::list_at(&present, &["status", "conditions"]);
@@ -286,7 +286,7 @@ impl Registration {
             .iter()
             .map(|(names, bytes)| json!({"names": names, "sizeBytes": bytes}))
             .collect();
-        let mut spec = Enrolment::node_spec(&self.name, self.in_cloud);
+        let mut spec = JoinRequest::node_spec(&self.name, self.in_cloud);
         (spec["podCIDR"], spec["podCIDRs"]) = (json!(self.pod_cidr), json!([self.pod_cidr]));
         json!({
             "apiVersion": "v1", "kind": "Node",

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use podium_agent::{BoxFuture, EventSink, PodRef, SinkError, StatusSink};
-use podium_api::client::{Refusal, SharedClient};
-use podium_api::seams::Clock;
+use podium_api::client::{ApiError, SharedClient};
+use podium_api::host_traits::Clock;
 use podium_node_common::events::record;
-use podium_pod_lifecycle::{Occurrence, merge_status};
+use podium_pod_lifecycle::{LifecycleEvent, merge_status};
 use podium_types::k8s::api::core::v1::{Pod, PodStatus};
 use podium_types::kind::resources;
-use podium_types::{Notice, ObjectKey, Propagation, Regarding, Step, object};
+use podium_types::{EventRecord, ObjectKey, Propagation, Regarding, Step, object};
 use tokio::sync::mpsc;
 
 /// How often a report is joined anew to a status that somebody else has changed meanwhile.
@@ -18,11 +18,11 @@ const ATTEMPTS: usize = 5;
 const EVENTS_WAITING_MAX: usize = 1024;
 
 /// Writes pods' statuses.
-pub(crate) struct Statuses {
+pub(crate) struct StatusWriter {
     client: SharedClient,
 }
 
-impl Statuses {
+impl StatusWriter {
     pub(crate) fn new(client: SharedClient) -> Self {
         Self { client }
     }
@@ -61,7 +61,7 @@ enum Attempt {
     Ended(SinkError),
 }
 
-fn ended(refusal: Refusal) -> Attempt {
+fn ended(refusal: ApiError) -> Attempt {
     Attempt::Ended(sink_error(refusal))
 }
 
@@ -69,7 +69,7 @@ fn key_of(pod: &PodRef) -> ObjectKey {
     ObjectKey::new(resources::PODS, pod.namespace.clone(), pod.name.clone())
 }
 
-fn sink_error(refusal: Refusal) -> SinkError {
+fn sink_error(refusal: ApiError) -> SinkError {
     match refusal {
         refusal if refusal.is("NotFound") => SinkError::Gone,
         refusal if refusal.may_pass() => SinkError::Unavailable(refusal.message),
@@ -77,7 +77,7 @@ fn sink_error(refusal: Refusal) -> SinkError {
     }
 }
 
-impl StatusSink for Statuses {
+impl StatusSink for StatusWriter {
     fn write<'a>(
         &'a self,
         pod: &'a PodRef,
@@ -114,11 +114,11 @@ impl StatusSink for Statuses {
 }
 
 /// Writes Events, one after the other, in the background.
-pub(crate) struct Events {
-    queue: mpsc::Sender<Notice>,
+pub(crate) struct EventWriter {
+    queue: mpsc::Sender<EventRecord>,
 }
 
-impl Events {
+impl EventWriter {
     /// Starts the task that writes.
     pub(crate) fn start(client: SharedClient, clock: Arc<dyn Clock>) -> Self {
         let (queue, mut waiting) = mpsc::channel(EVENTS_WAITING_MAX);
@@ -131,9 +131,9 @@ impl Events {
     }
 }
 
-impl EventSink for Events {
-    fn record(&self, pod: &PodRef, occurrence: &Occurrence) {
-        let notice = Notice {
+impl EventSink for EventWriter {
+    fn record(&self, pod: &PodRef, occurrence: &LifecycleEvent) {
+        let notice = EventRecord {
             regarding: Regarding {
                 key: key_of(pod),
                 api_version: "v1".to_owned(),

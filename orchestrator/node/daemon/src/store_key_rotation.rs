@@ -12,8 +12,8 @@ use podium_store::{FeatureLevel, KeyStatus, StoreHandle as _};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, STORE_KEY, StoreKey, object};
-use podium_upgrade::Shelf;
-use podium_uplink::follow::Follower;
+use podium_upgrade::SlotInventory;
+use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -26,7 +26,7 @@ const LOOK_SOON: Duration = Duration::from_millis(250);
 
 /// What it is decided by.
 #[derive(Clone, Copy, Debug, Default)]
-struct Facts {
+struct RotationInputs {
     key: Option<KeyStatus>,
     /// The number that an administrator asks for, or 0.
     asked: u64,
@@ -37,7 +37,7 @@ struct Facts {
     now_seconds: u64,
 }
 
-impl Facts {
+impl RotationInputs {
     fn wants_a_key(self) -> bool {
         let Some(key) = self.key else {
             let all_read = self.slots_read.is_some_and(|it| it >= FeatureLevel::ENCRYPTED.0);
@@ -50,20 +50,20 @@ impl Facts {
 }
 
 /// Looks after the key of one member.
-pub(crate) struct Rotator {
+pub(crate) struct StoreKeyRotator {
     /// Of its Machine.
     pub(crate) name: String,
     pub(crate) store: Arc<RaftStore>,
-    pub(crate) shelf: watch::Receiver<Shelf>,
+    pub(crate) shelf: watch::Receiver<SlotInventory>,
     /// Whether STATE is encrypted.
     pub(crate) sealed: bool,
 }
 
-impl Rotator {
+impl StoreKeyRotator {
     /// Never returns. `told` is for `Machine.status.storeKey`.
     pub(crate) async fn run(mut self, told: watch::Sender<Option<StoreKey>>) -> ! {
         let own = ObjectKey::new(resources::MACHINES, "", self.name.clone()).storage_key();
-        let mut machines = Follower::new(self.store.clone(), own.clone());
+        let mut machines = Informer::new(self.store.clone(), own.clone());
         loop {
             let facts = self.facts(&own);
             if facts.wants_a_key() {
@@ -91,12 +91,12 @@ impl Rotator {
         Some(StoreKey { number, made_at: made.map(Time), rotating: !alone, sealed: self.sealed })
     }
 
-    fn facts(&self, own: &str) -> Facts {
+    fn facts(&self, own: &str) -> RotationInputs {
         let view = self.store.local();
         let machine = view.get(own).and_then(|it| serde_json::from_slice::<Value>(&it.value).ok());
         let asked = machine.and_then(|it| object::annotation(&it, STORE_KEY)?.parse::<u32>().ok());
         let shelf = self.shelf.borrow();
-        Facts {
+        RotationInputs {
             key: self.store.key(),
             asked: asked.map_or(0, u64::from),
             blessed: shelf.running.blessed,
@@ -139,7 +139,7 @@ mod tests {
             (true, None, 1, true),
             (false, Some(2), 1, false),
         ] {
-            let facts = Facts { blessed, slots_read, asked, ..Facts::default() };
+            let facts = RotationInputs { blessed, slots_read, asked, ..RotationInputs::default() };
             assert_eq!(facts.wants_a_key(), wanted, "{facts:?}");
         }
     }
@@ -148,8 +148,13 @@ mod tests {
     fn a_key_is_followed_by_another_when_it_is_old_or_a_higher_one_is_asked_for() {
         let key = KeyStatus { number: 4, made_seconds: 100 * 86_400, alone: true };
         let wants = |key, asked, day: u64| {
-            Facts { key: Some(key), asked, now_seconds: day * 86_400, ..Facts::default() }
-                .wants_a_key()
+            RotationInputs {
+                key: Some(key),
+                asked,
+                now_seconds: day * 86_400,
+                ..RotationInputs::default()
+            }
+            .wants_a_key()
         };
         assert!(!wants(key, 4, 129) && !wants(key, 0, 99));
         assert!(wants(key, 5, 100) && wants(key, 0, 130) && wants(key, 0, 1));

@@ -33,10 +33,10 @@ use podium_init::protocol::ConfigStatus;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
-use failing_disk::Suspicion;
+use failing_disk::DiskFailureState;
 use missing_drivers::Bus;
-pub use peer_probes::Neighbours;
-use slow_disk::Gauge;
+pub use peer_probes::ProbePeers;
+use slow_disk::DiskStatsReader;
 
 /// Between two looks. All that is found takes a few of them, and is to be told within ten seconds.
 const LOOK: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ const LOOKS_ALIKE: u32 = 4;
 
 /// Something that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct NodeProblem {
     /// The type of the Node's condition.
     pub condition: &'static str,
     /// Its reason.
@@ -55,15 +55,15 @@ pub struct Finding {
 }
 
 /// Where a node looks.
-pub struct Symptoms {
+pub struct ProblemDetector {
     /// How much slower than usual the machine is.
     pub factor: u32,
     /// Other machines.
-    pub neighbours: Neighbours,
+    pub neighbours: ProbePeers,
     /// The partition of STATE, as `/dev/vda2`, and a file on it that may be written.
     pub state: (String, PathBuf),
     /// What its name server has seen.
-    pub dns: Arc<podium_dns::Observed>,
+    pub dns: Arc<podium_dns::DnsStats>,
     /// What PID 1 says of the config.
     pub config: watch::Receiver<ConfigStatus>,
     /// Knows whether the disk is full.
@@ -72,18 +72,19 @@ pub struct Symptoms {
     pub store: Option<Arc<RaftStore>>,
 }
 
-impl Symptoms {
+impl ProblemDetector {
     /// Looks again and again; never returns. `found` also stirs when the disk fills or has room again, of which the Node tells by
     /// itself when it is looked at.
-    pub fn run(mut self, found: watch::Sender<Vec<Finding>>) -> BoxFuture<'static, ()> {
+    pub fn run(mut self, found: watch::Sender<Vec<NodeProblem>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut ticks = interval(LOOK.saturating_mul(self.factor));
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let (partition, scratch) = self.state;
-            let mut disk = Gauge::open(Path::new("/sys"), &partition, scratch, self.factor);
+            let mut disk =
+                DiskStatsReader::open(Path::new("/sys"), &partition, scratch, self.factor);
             let mut bus = Bus::new(Path::new("/sys"));
-            let (mut drivers, mut names) = (Steady::default(), Steady::default());
-            let mut suspicion = Suspicion::open(failing_disk::NOTE.into(), Instant::now());
+            let (mut drivers, mut names) = (Debounced::default(), Debounced::default());
+            let mut suspicion = DiskFailureState::open(failing_disk::NOTE.into(), Instant::now());
             let mut was_full = false;
             loop {
                 ticks.tick().await;
@@ -101,7 +102,7 @@ impl Symptoms {
                     drivers.see(missing_drivers::judge(&bus.without_driver())),
                     dns_and_init::config(&self.config.borrow()),
                 ];
-                let now: Vec<Finding> = all.into_iter().flatten().collect();
+                let now: Vec<NodeProblem> = all.into_iter().flatten().collect();
                 let full = self.agent.disk_is_short();
                 let stirs = std::mem::replace(&mut was_full, full) != full;
                 if stirs || *found.borrow() != now {
@@ -113,7 +114,7 @@ impl Symptoms {
     }
 }
 
-fn say(before: &[Finding], now: &[Finding]) {
+fn say(before: &[NodeProblem], now: &[NodeProblem]) {
     for new in now.iter().filter(|it| !before.contains(it)) {
         tracing::warn!("{}: {}", new.condition, new.message);
     }
@@ -124,14 +125,14 @@ fn say(before: &[Finding], now: &[Finding]) {
 
 /// Believes what is seen when it has been the same [`LOOKS_ALIKE`] times in a row.
 #[derive(Debug, Default)]
-struct Steady {
-    believed: Option<Finding>,
-    last: Option<Finding>,
+struct Debounced {
+    believed: Option<NodeProblem>,
+    last: Option<NodeProblem>,
     times: u32,
 }
 
-impl Steady {
-    fn see(&mut self, seen: Option<Finding>) -> Option<Finding> {
+impl Debounced {
+    fn see(&mut self, seen: Option<NodeProblem>) -> Option<NodeProblem> {
         self.times = if seen == self.last { self.times.saturating_add(1) } else { 1 };
         self.last = seen;
         if self.times == LOOKS_ALIKE {
@@ -141,7 +142,7 @@ impl Steady {
     }
 
     /// The same for what another has made sure of: that it begins is believed at once.
-    fn hear(&mut self, heard: Option<Finding>) -> Option<Finding> {
+    fn hear(&mut self, heard: Option<NodeProblem>) -> Option<NodeProblem> {
         if self.believed.is_none() {
             self.believed.clone_from(&heard);
         }
@@ -155,8 +156,8 @@ mod tests {
 
     #[test]
     fn what_comes_and_goes_is_not_believed_either_way() {
-        let finding = Finding { condition: "A", reason: "B", message: String::new() };
-        let mut steady = Steady::default();
+        let finding = NodeProblem { condition: "A", reason: "B", message: String::new() };
+        let mut steady = Debounced::default();
         let mut see = |seen: char| steady.see((seen == 'x').then(|| finding.clone())).is_some();
         let seen = "xxx.xxx.xxxx...x...x....";
         let believed: String = seen.chars().map(|it| if see(it) { 'x' } else { '.' }).collect();

@@ -14,12 +14,12 @@ use podium_api::client::SharedClient;
 use podium_control_plane::RaftStore;
 use podium_init::protocol::{Health, SlotsStatus};
 use podium_node_common::readiness::is_ready;
-use podium_pki::ca::Published;
-use podium_store::{Mirror, StoreHandle, View};
+use podium_pki::ca::PublishedKeys;
+use podium_store::{StoreHandle, View, WatchCache};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step};
-use podium_uplink::directory::Directory;
-use podium_uplink::withdrawal::Progress;
+use podium_uplink::endpoint_draining::DrainProgress;
+use podium_uplink::machine_directory::MachineDirectory;
 use podium_uplink::worker::NO_VOTER;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -42,7 +42,7 @@ const API_NAME: &str = "kubernetes";
 
 /// What is seen of the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Signs {
+struct HealthSignals {
     /// It has the cluster's state as it is now.
     caught_up: bool,
     /// The kernel does what Services say.
@@ -60,7 +60,7 @@ struct Signs {
 }
 
 /// Names the first thing that is missing.
-fn judge(signs: &Signs) -> Health {
+fn judge(signs: &HealthSignals) -> Health {
     let wanted = [
         (signs.caught_up, "it does not have the cluster's state"),
         (signs.programmed, "its data path is not programmed"),
@@ -80,47 +80,47 @@ fn judge(signs: &Signs) -> Health {
 
 /// Where to look, as far as the node has come.
 #[derive(Default)]
-pub struct Checkup {
+pub struct HealthCheck {
     /// On a member of the store, which may wait for a leader before it has any other part.
     pub store: OnceLock<Arc<RaftStore>>,
     /// When all parts run.
-    pub parts: OnceLock<Parts>,
+    pub parts: OnceLock<HealthSources>,
     /// The cluster's machines, from then on.
-    pub directory: OnceLock<watch::Receiver<Directory>>,
+    pub directory: OnceLock<watch::Receiver<MachineDirectory>>,
     /// Whom this node hears, likewise.
-    pub board: OnceLock<Arc<podium_uplink::heartbeat::Board>>,
+    pub board: OnceLock<Arc<podium_uplink::heartbeat::HeartbeatTable>>,
 }
 
 /// The parts of a node, for who looks at them.
-pub struct Parts {
+pub struct HealthSources {
     /// The node's name.
     pub name: String,
     /// What it has of the cluster's state.
     pub state: Arc<dyn StoreHandle>,
     /// That state on a worker.
-    pub mirror: Option<Mirror>,
+    pub mirror: Option<WatchCache>,
     /// The API, as its own parts use it.
     pub client: SharedClient,
     /// How far its service table is.
-    pub progress: Arc<Progress>,
+    pub progress: Arc<DrainProgress>,
     /// Whether the kernel can lead packets to other nodes' pods.
     pub overlay: watch::Receiver<bool>,
     /// The API, as clients use it.
-    pub api: ApiDoor,
+    pub api: ApiProbe,
     /// Where the cluster's names are answered.
     pub names: SocketAddr,
 }
 
 /// The API at this machine's own address.
-pub struct ApiDoor {
-    published: watch::Receiver<Published>,
+pub struct ApiProbe {
+    published: watch::Receiver<PublishedKeys>,
     addresses: watch::Receiver<Vec<IpAddr>>,
     port: u16,
 }
 
 /// Looks again and again, and tells what it sees; never returns.
 pub fn run(
-    checkup: Arc<Checkup>,
+    checkup: Arc<HealthCheck>,
     slots: watch::Receiver<SlotsStatus>,
     factor: u32,
     told: watch::Sender<Health>,
@@ -137,14 +137,14 @@ pub fn run(
     })
 }
 
-impl Checkup {
-    async fn look(&self, patience: Duration) -> Signs {
+impl HealthCheck {
+    async fn look(&self, patience: Duration) -> HealthSignals {
         let signs = match self.parts.get() {
             Some(parts) => parts.look(patience).await,
-            None => Signs::default(),
+            None => HealthSignals::default(),
         };
         let leaderless = !signs.caught_up && self.is_leaderless(patience).await;
-        Signs { leaderless, ..signs }
+        HealthSignals { leaderless, ..signs }
     }
 
     async fn is_leaderless(&self, patience: Duration) -> bool {
@@ -159,14 +159,14 @@ impl Checkup {
     }
 }
 
-impl Parts {
-    async fn look(&self, patience: Duration) -> Signs {
+impl HealthSources {
+    async fn look(&self, patience: Duration) -> HealthSignals {
         let view = timeout(patience, self.view());
         let api = timeout(patience, self.api.answers());
         let names = timeout(patience, names_answer(self.names));
         let (view, api, names) = tokio::join!(view, api, names);
         let view = view.ok().flatten();
-        Signs {
+        HealthSignals {
             caught_up: view.is_some(),
             programmed: view.as_ref().is_some_and(|it| is_programmed(it, self.progress.own())),
             overlay: *self.overlay.borrow(),
@@ -203,10 +203,10 @@ fn is_programmed(view: &View, programmed: u64) -> bool {
     programmed >= last.max(1)
 }
 
-impl ApiDoor {
+impl ApiProbe {
     /// Its servers' certificates are by the authority that is published.
     pub fn new(
-        published: watch::Receiver<Published>,
+        published: watch::Receiver<PublishedKeys>,
         addresses: watch::Receiver<Vec<IpAddr>>,
         port: u16,
     ) -> Self {
@@ -285,9 +285,9 @@ mod tests {
     use tokio_rustls::TlsAcceptor;
 
     use super::*;
-    use podium_pki::ca::{Authority, ServerNames, Shown};
+    use podium_pki::ca::{CertificateAuthority, ServerNames, ServingCertificate};
 
-    const SERVING: Signs = Signs {
+    const SERVING: HealthSignals = HealthSignals {
         caught_up: true,
         programmed: true,
         overlay: true,
@@ -303,23 +303,26 @@ mod tests {
         let leaderless = "it does not have the cluster's state, and nobody leads the cluster";
         for (signs, health) in [
             (SERVING, Health::Serving),
-            (Signs::default(), lacking("it does not have the cluster's state")),
+            (HealthSignals::default(), lacking("it does not have the cluster's state")),
             (
-                Signs { programmed: false, api: false, ..SERVING },
+                HealthSignals { programmed: false, api: false, ..SERVING },
                 lacking("its data path is not programmed"),
             ),
             (
-                Signs { overlay: false, ready: false, ..SERVING },
+                HealthSignals { overlay: false, ready: false, ..SERVING },
                 lacking("there is no way to other nodes' pods"),
             ),
-            (Signs { api: false, names: false, ..SERVING }, lacking("the API does not answer")),
             (
-                Signs { names: false, ready: false, ..SERVING },
+                HealthSignals { api: false, names: false, ..SERVING },
+                lacking("the API does not answer"),
+            ),
+            (
+                HealthSignals { names: false, ready: false, ..SERVING },
                 lacking("the cluster's names are not answered"),
             ),
-            (Signs { ready: false, ..SERVING }, lacking("its Node is not Ready")),
+            (HealthSignals { ready: false, ..SERVING }, lacking("its Node is not Ready")),
             (
-                Signs { leaderless: true, ..Signs::default() },
+                HealthSignals { leaderless: true, ..HealthSignals::default() },
                 Health::Leaderless(leaderless.to_owned()),
             ),
         ] {
@@ -350,7 +353,12 @@ mod tests {
         }
     }
 
-    async fn put(store: &EphemeralStore, id: u128, key: &ObjectKey, value: serde_json::Value) -> u64 {
+    async fn put(
+        store: &EphemeralStore,
+        id: u128,
+        key: &ObjectKey,
+        value: serde_json::Value,
+    ) -> u64 {
         let put = Operation::Put { key: key.storage_key().into(), value: value.to_string().into() };
         let id = TransactionId(id);
         store
@@ -380,7 +388,7 @@ mod tests {
     #[tokio::test]
     async fn api_answers_when_it_is_ready_and_known_by_the_authority() {
         let authority =
-            Arc::new(Authority::obtain(&EphemeralStore::default()).await.expect("made"));
+            Arc::new(CertificateAuthority::obtain(&EphemeralStore::default()).await.expect("made"));
         let own = IpAddr::from(Ipv4Addr::LOCALHOST);
         let names = ServerNames {
             node: "n1".to_owned(),
@@ -389,7 +397,8 @@ mod tests {
             other_addresses: Vec::new(),
             service: Ipv4Addr::new(10, 96, 0, 1),
         };
-        let shown = Shown::start(Arc::clone(&authority), watch::channel(names).1).expect("shown");
+        let shown = ServingCertificate::start(Arc::clone(&authority), watch::channel(names).1)
+            .expect("shown");
         let config = rustls::ServerConfig::builder_with_provider(Arc::new(
             rustls::crypto::ring::default_provider(),
         ))
@@ -418,9 +427,9 @@ mod tests {
             let _ = acceptor.accept(stream).await;
         });
         let addresses = watch::channel(vec![own]).1;
-        let door = |authority: &Authority| {
-            ApiDoor::new(
-                watch::channel(Published::at_first(&authority.pem())).1,
+        let door = |authority: &CertificateAuthority| {
+            ApiProbe::new(
+                watch::channel(PublishedKeys::at_first(&authority.pem())).1,
                 addresses.clone(),
                 port,
             )
@@ -428,7 +437,7 @@ mod tests {
         let api = door(&authority);
         assert!(api.answers().await.expect("an answer"));
         assert!(!api.answers().await.expect("an answer"));
-        let another = Authority::obtain(&EphemeralStore::default()).await.expect("made");
+        let another = CertificateAuthority::obtain(&EphemeralStore::default()).await.expect("made");
         assert!(door(&another).answers().await.is_err());
     }
 }

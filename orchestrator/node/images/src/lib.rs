@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use podium_agent::{Agent, BoxFuture, ImageError, ImageStore, PulledImage};
 use podium_api::client::SharedClient;
-use podium_api::seams::Clock;
+use podium_api::host_traits::Clock;
 use podium_images::{
     Collector, Config, ContainerImage, Images, Mirror, Platform, PullError, Reference, Registry,
     Shortage, SignatureRule, StoreError, Thresholds, credentials_for,
@@ -20,7 +20,7 @@ use podium_init::config::{self, ImageSignatures, MachineConfig};
 use podium_node_common::events;
 use podium_types::Severity;
 
-pub use peer_to_peer_pull::Neighbourhood;
+pub use peer_to_peer_pull::PeerSelector;
 
 /// How often the disk is looked at: a few pulls side by side fill the rest of a small one in minutes.
 const LOOK: Duration = Duration::from_secs(60);
@@ -30,11 +30,11 @@ const LOOK_AGAIN: Duration = Duration::from_secs(300);
 /// The images of this machine.
 pub struct LocalImages {
     images: Images,
-    neighbourhood: Arc<Neighbourhood>,
+    neighbourhood: Arc<PeerSelector>,
 }
 
 impl LocalImages {
-    pub fn new(images: Images, neighbourhood: Neighbourhood) -> Self {
+    pub fn new(images: Images, neighbourhood: PeerSelector) -> Self {
         Self { images, neighbourhood: Arc::new(neighbourhood) }
     }
 }

@@ -1,6 +1,6 @@
 //! `podium-image/1`: one machine gives another the image in one of its slots, or a layer of a container's image.
 //!
-//! An [`Ask`] and an [`Answer`], postcard in frames; then the file as it is. Whoever gets it compares it with its digest, so it does
+//! An [`BlobRequest`] and an [`BlobResponse`], postcard in frames; then the file as it is. Whoever gets it compares it with its digest, so it does
 //! not matter which machine it is, nor whether the slot is written to meanwhile.
 
 use std::io::{self, Read};
@@ -22,14 +22,14 @@ const PIECES_WAITING: usize = 2;
 
 /// The order of fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Ask {
+struct BlobRequest {
     /// `sha256:…`
     digest: String,
 }
 
 /// The order of variants and fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Answer {
+enum BlobResponse {
     /// So many bytes follow.
     Here {
         bytes: u64,
@@ -38,7 +38,7 @@ enum Answer {
 }
 
 /// A file to give.
-pub struct Held<R> {
+pub struct LocalBlob<R> {
     pub bytes: u64,
     pub file: R,
 }
@@ -49,12 +49,12 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let asked = async {
-        frame::say(&mut session, &Ask { digest: digest.to_owned() }, PATIENCE).await?;
+        frame::say(&mut session, &BlobRequest { digest: digest.to_owned() }, PATIENCE).await?;
         frame::hear(&mut session, FRAME_BYTES, PATIENCE).await
     };
     match asked.await.map_err(|error: FrameError| error.to_string())? {
-        Answer::Here { bytes } => Ok((bytes, session)),
-        Answer::NotHere => Err("it does not have it, or gives it to others".to_owned()),
+        BlobResponse::Here { bytes } => Ok((bytes, session)),
+        BlobResponse::NotHere => Err("it does not have it, or gives it to others".to_owned()),
     }
 }
 
@@ -66,13 +66,13 @@ pub async fn serve<S, R, F>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
     R: Read + Send + 'static,
-    F: Future<Output = Option<Held<R>>>,
+    F: Future<Output = Option<LocalBlob<R>>>,
 {
-    let Ask { digest } = frame::hear(&mut session, FRAME_BYTES, PATIENCE).await?;
-    let Some(Held { bytes, file }) = find(digest).await else {
-        return frame::say(&mut session, &Answer::NotHere, PATIENCE).await;
+    let BlobRequest { digest } = frame::hear(&mut session, FRAME_BYTES, PATIENCE).await?;
+    let Some(LocalBlob { bytes, file }) = find(digest).await else {
+        return frame::say(&mut session, &BlobResponse::NotHere, PATIENCE).await;
     };
-    frame::say(&mut session, &Answer::Here { bytes }, PATIENCE).await?;
+    frame::say(&mut session, &BlobResponse::Here { bytes }, PATIENCE).await?;
     let (pieces, mut waiting) = mpsc::channel(PIECES_WAITING);
     let reading = tokio::task::spawn_blocking(move || read(file.take(bytes), &pieces));
     while let Some(piece) = waiting.recv().await {
@@ -111,7 +111,7 @@ mod tests {
             let held = io::Cursor::new(content.clone());
             let bytes = content.len() as u64;
             let find = move |asked: String| async move {
-                (asked == "sha256:1").then_some(Held { bytes, file: held })
+                (asked == "sha256:1").then_some(LocalBlob { bytes, file: held })
             };
             let serving = tokio::spawn(serve(there, find));
             match ask(here, digest).await {
@@ -128,18 +128,18 @@ mod tests {
 
     #[test]
     fn what_is_said_stays_as_it_is() {
-        let bytes = |value: &Answer| postcard::to_stdvec(value).expect("bytes");
-        let ask = Ask { digest: "ab".to_owned() };
+        let bytes = |value: &BlobResponse| postcard::to_stdvec(value).expect("bytes");
+        let ask = BlobRequest { digest: "ab".to_owned() };
         assert_eq!(postcard::to_stdvec(&ask).expect("bytes"), [2, b'a', b'b']);
-        assert_eq!(bytes(&Answer::Here { bytes: 300 }), [0, 0xac, 2]);
-        assert_eq!(bytes(&Answer::NotHere), [1]);
+        assert_eq!(bytes(&BlobResponse::Here { bytes: 300 }), [0, 0xac, 2]);
+        assert_eq!(bytes(&BlobResponse::NotHere), [1]);
     }
 
     #[test]
     fn peer_image_format_matches_its_fixtures() {
         podium_formats::Format::new("peer-image", 1)
-            .postcard::<Ask>("request")
-            .postcard::<Answer>("response")
+            .postcard::<BlobRequest>("request")
+            .postcard::<BlobResponse>("response")
             .check();
     }
 }

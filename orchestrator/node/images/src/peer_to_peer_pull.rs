@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use podium_api::client::SharedClient;
-use podium_api::share::lenders;
-use podium_images::{Digest, Neighbour, Reference};
+use podium_api::node_watch::lenders;
+use podium_images::{Digest, LayerPeer, Reference};
 use podium_node_common::peer_session;
 use podium_peer::{Peers, Protocol};
 use podium_store::StoreHandle;
-use podium_uplink::directory::Directory;
+use podium_uplink::machine_directory::MachineDirectory;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -21,41 +21,41 @@ use crate::peer_to_peer_protocol;
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The other machines.
-pub struct Neighbourhood {
+pub struct PeerSelector {
     /// This machine's name.
     pub name: String,
     pub client: SharedClient,
     pub state: Arc<dyn StoreHandle>,
     pub peers: Arc<Peers>,
-    pub directory: watch::Receiver<Directory>,
+    pub directory: watch::Receiver<MachineDirectory>,
 }
 
-impl Neighbourhood {
+impl PeerSelector {
     /// A worker that holds only digests of the others asks a voter.
-    pub(super) async fn having(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn Neighbour>> {
+    pub(super) async fn having(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn LayerPeer>> {
         let image = image.to_string();
         let mut names = lenders(&self.state.local(), &self.name, &image);
         if names.is_empty() {
             names = timeout(PATIENCE, self.client.lenders(&image)).await.unwrap_or_default();
         }
         let machine =
-            |name| -> Box<dyn Neighbour> { Box::new(Machine { name, among: Arc::clone(self) }) };
+            |name| -> Box<dyn LayerPeer> { Box::new(Machine { name, among: Arc::clone(self) }) };
         names.into_iter().map(machine).collect()
     }
 }
 
 struct Machine {
     name: String,
-    among: Arc<Neighbourhood>,
+    among: Arc<PeerSelector>,
 }
 
-impl Neighbour for Machine {
+impl LayerPeer for Machine {
     fn layer<'a>(
         &'a self,
         digest: &'a Digest,
     ) -> BoxFuture<'a, Option<Box<dyn AsyncRead + Send + Unpin>>> {
         Box::pin(async move {
-            let Neighbourhood { peers, directory, .. } = &*self.among;
+            let PeerSelector { peers, directory, .. } = &*self.among;
             let session =
                 peer_session::open(peers, directory, &self.name, Protocol::Image).await.ok()?;
             let (_, layer) = peer_to_peer_protocol::ask(session, digest.as_str()).await.ok()?;

@@ -10,7 +10,7 @@ use crate::resources::{Resources, Usage, host_ports, pod_requests};
 
 /// Why a pod failed as a whole: `reason` and `message` of its status.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct Rejection {
     /// One CamelCase word.
     pub reason: String,
     /// The sentence for people.
@@ -19,7 +19,7 @@ pub struct Refusal {
 
 /// What the node has and what its other pods take.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeRoom {
+pub struct NodeAllocatable {
     /// What the node offers to pods.
     pub allocatable: Resources,
     /// What all its other pods that are not at their end take.
@@ -30,13 +30,13 @@ pub struct NodeRoom {
 ///
 /// # Errors
 /// The first of: too little of a resource, a host port that is taken.
-pub fn admit(pod: &Pod, room: &NodeRoom) -> Result<(), Refusal> {
+pub fn admit(pod: &Pod, room: &NodeAllocatable) -> Result<(), Rejection> {
     let Some(spec) = &pod.spec else { return Ok(()) };
     fits(pod, room)?;
     ports_free(spec, room)
 }
 
-fn fits(pod: &Pod, room: &NodeRoom) -> Result<(), Refusal> {
+fn fits(pod: &Pod, room: &NodeAllocatable) -> Result<(), Rejection> {
     let most = room.allocatable.get("pods");
     let pods = i64::try_from(room.used.pods).unwrap_or(i64::MAX);
     if most > 0 && pods >= most {
@@ -51,8 +51,8 @@ fn fits(pod: &Pod, room: &NodeRoom) -> Result<(), Refusal> {
     Ok(())
 }
 
-pub(crate) fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -> Refusal {
-    Refusal {
+pub(crate) fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -> Rejection {
+    Rejection {
         reason: format!("OutOf{resource}"),
         message: format!(
             "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
@@ -70,17 +70,17 @@ pub fn is_machine_port(protocol: &str, port: i32) -> bool {
     MACHINE_PORTS.contains(&(protocol, port))
 }
 
-fn ports_free(spec: &PodSpec, room: &NodeRoom) -> Result<(), Refusal> {
+fn ports_free(spec: &PodSpec, room: &NodeAllocatable) -> Result<(), Rejection> {
     let mut led_away = host_ports(spec).into_iter().filter(|_| spec.host_network != Some(true));
     if let Some(own) = led_away.find(|it| is_machine_port(&it.protocol, it.port)) {
         let message = format!("hostPort {}/{} is the machine's own", own.port, own.protocol);
-        return Err(Refusal { reason: "NodePorts".to_owned(), message });
+        return Err(Rejection { reason: "NodePorts".to_owned(), message });
     }
     let taken = |port: &crate::resources::HostPort| {
         room.used.host_ports.keys().any(|other| other.conflicts(port))
     };
     if host_ports(spec).iter().any(taken) {
-        return Err(Refusal {
+        return Err(Rejection {
             reason: "NodePorts".to_owned(),
             message: "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports".to_owned(),
         });
@@ -90,7 +90,7 @@ fn ports_free(spec: &PodSpec, room: &NodeRoom) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use super::{NodeRoom, admit};
+    use super::{NodeAllocatable, admit};
     use crate::resources::{Resources, Usage};
     use podium_types::k8s::api::core::v1::Pod;
     use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
@@ -101,7 +101,7 @@ mod tests {
         serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).expect("a pod")
     }
 
-    fn room(others: &[Pod]) -> NodeRoom {
+    fn room(others: &[Pod]) -> NodeAllocatable {
         let list = [("cpu", "1"), ("memory", "1Gi"), ("pods", "3")];
         let list: BTreeMap<_, _> = list
             .into_iter()
@@ -111,7 +111,7 @@ mod tests {
         for other in others {
             used.add(other);
         }
-        NodeRoom { allocatable: Resources::from(&list), used }
+        NodeAllocatable { allocatable: Resources::from(&list), used }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use podium_types::kinds::core::pod::DISRUPTED;
 
 use super::container::Container;
 use super::disruption::BY_NODE;
-use super::resources::Role;
+use super::resources::ContainerRole;
 use super::status::{Phase, whole_seconds};
 use super::{Intent, PodLifecycle, Stage};
 
@@ -45,13 +45,13 @@ impl Transitions {
 }
 
 /// What a condition says.
-pub(super) struct Finding {
+pub(super) struct ConditionState {
     holds: bool,
     reason: Option<String>,
     message: Option<String>,
 }
 
-impl Finding {
+impl ConditionState {
     pub(super) fn because(reason: &str, message: &str) -> Self {
         Self { holds: true, reason: Some(reason.to_owned()), message: Some(message.to_owned()) }
     }
@@ -68,12 +68,12 @@ impl Finding {
 impl PodLifecycle {
     /// The owned conditions, in the order in which kubelet lists them.
     pub(super) fn conditions(&mut self, now: Now) -> Vec<PodCondition> {
-        let sandbox = Finding { holds: self.sandbox_ready, reason: None, message: None };
+        let sandbox = ConditionState { holds: self.sandbox_ready, reason: None, message: None };
         let findings =
             [sandbox, self.find_initialized(), self.find_ready(), self.find_containers_ready()];
         let generation = self.pod.metadata.generation;
         let disrupted =
-            self.disruption().map(|it| (DISRUPTED, Finding::because(BY_NODE, &it.message)));
+            self.disruption().map(|it| (DISRUPTED, ConditionState::because(BY_NODE, &it.message)));
         let all: Vec<_> =
             OWNED.into_iter().zip(findings).chain(self.find_resize()).chain(disrupted).collect();
         self.transitions.0.retain(|known, _| all.iter().any(|(type_, _)| type_ == known));
@@ -99,50 +99,55 @@ impl PodLifecycle {
         self.find_ready().holds
     }
 
-    fn find_initialized(&self) -> Finding {
+    fn find_initialized(&self) -> ConditionState {
         if self.phase == Phase::Succeeded {
-            return Finding { holds: true, reason: Some("PodCompleted".to_owned()), message: None };
+            return ConditionState {
+                holds: true,
+                reason: Some("PodCompleted".to_owned()),
+                message: None,
+            };
         }
         let incomplete = self.names(|known| !known.has_prepared());
         if incomplete.is_empty() {
-            Finding::yes()
+            ConditionState::yes()
         } else {
             let text = format!("containers with incomplete status: [{}]", incomplete.join(" "));
-            Finding::no("ContainersNotInitialized", Some(text))
+            ConditionState::no("ContainersNotInitialized", Some(text))
         }
     }
 
-    fn find_containers_ready(&self) -> Finding {
+    fn find_containers_ready(&self) -> ConditionState {
         match self.phase {
-            Phase::Succeeded => return Finding::no("PodCompleted", None),
-            Phase::Failed => return Finding::no("PodFailed", None),
+            Phase::Succeeded => return ConditionState::no("PodCompleted", None),
+            Phase::Failed => return ConditionState::no("PodFailed", None),
             Phase::Pending | Phase::Running => {}
         }
         let unready = self.names(|known| {
-            matches!(known.role, Role::Main | Role::Sidecar) && !known.readiness().ready
+            matches!(known.role, ContainerRole::Main | ContainerRole::Sidecar)
+                && !known.readiness().ready
         });
         if unready.is_empty() {
-            Finding::yes()
+            ConditionState::yes()
         } else {
             let text = format!("containers with unready status: [{}]", unready.join(" "));
-            Finding::no("ContainersNotReady", Some(text))
+            ConditionState::no("ContainersNotReady", Some(text))
         }
     }
 
-    fn find_ready(&self) -> Finding {
+    fn find_ready(&self) -> ConditionState {
         let containers = self.find_containers_ready();
         if !containers.holds {
             return containers;
         }
         // Of a pod that is deleted, its object says that it leaves its Services. Of others, nothing else does.
         if matches!(self.stage, Stage::Stopping(_)) && self.intent < Intent::Delete {
-            return Finding::no("PodStopping", None);
+            return ConditionState::no("PodStopping", None);
         }
         let texts: Vec<_> = self.open_gates().collect();
         if texts.is_empty() {
-            Finding::yes()
+            ConditionState::yes()
         } else {
-            Finding::no("ReadinessGatesNotReady", Some(texts.join(", ")))
+            ConditionState::no("ReadinessGatesNotReady", Some(texts.join(", ")))
         }
     }
 

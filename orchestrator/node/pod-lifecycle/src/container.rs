@@ -23,14 +23,14 @@ use podium_types::Now;
 use podium_types::k8s::api::core::v1 as core;
 
 use super::back_off::{BackOff, Bounds, RESTART};
-use super::interface::{ImageFacts, Instance, ProbeKind};
+use super::interface::{ImageInfo, Instance, ProbeKind};
 use super::probe::Probes;
 use super::record::{ContainerRecord, Termination};
-use super::resources::Role;
+use super::resources::ContainerRole;
 
 /// An instance whose process runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Run {
+pub(super) struct RunningInstance {
     pub(super) attempt: u32,
     pub(super) started_at: Timestamp,
 }
@@ -83,11 +83,17 @@ pub(super) enum State {
     /// The runtime could not make it; tried again at this time.
     Refused { reason: &'static str, message: String, retry_at: Duration },
     /// Runs, and its postStart hook too.
-    PostStart { run: Run },
+    PostStart { run: RunningInstance },
     /// Runs.
-    Running { run: Run, probes: Probes },
+    Running { run: RunningInstance, probes: Probes },
     /// Runs, and is being stopped; the grace ends at the deadline.
-    Stopping { run: Run, cause: StopCause, step: StopStep, deadline: Duration, ready: bool },
+    Stopping {
+        run: RunningInstance,
+        cause: StopCause,
+        step: StopStep,
+        deadline: Duration,
+        ready: bool,
+    },
     /// Ended, and started again after a delay.
     CrashLoop { failed_at: Duration, until: Duration, delay: Duration },
     /// Ended for good.
@@ -98,7 +104,7 @@ pub(super) enum State {
 #[derive(Debug, Clone)]
 pub(super) struct Container {
     pub(super) name: String,
-    pub(super) role: Role,
+    pub(super) role: ContainerRole,
     pub(super) state: State,
     /// Of a sidecar: it has come up in this sandbox, and those after it need not wait, whatever becomes of it.
     pub(super) came_up: bool,
@@ -110,7 +116,7 @@ pub(super) struct Container {
     pub(super) ended: Option<Termination>,
     /// The end of the instance before.
     pub(super) previous: Option<Termination>,
-    pub(super) image: Option<ImageFacts>,
+    pub(super) image: Option<ImageInfo>,
     /// The size that its newest instance has in the kernel.
     pub(super) size: Option<core::ResourceRequirements>,
     pub(super) crash: BackOff,
@@ -119,7 +125,7 @@ pub(super) struct Container {
 }
 
 impl Container {
-    pub(super) fn new(spec: &core::Container, role: Role) -> Self {
+    pub(super) fn new(spec: &core::Container, role: ContainerRole) -> Self {
         Self {
             name: spec.name.clone(),
             role,
@@ -229,9 +235,9 @@ impl Container {
     /// It has done its part in the pod's initialisation.
     pub(super) fn has_prepared(&self) -> bool {
         match self.role {
-            Role::Init => self.succeeded(),
-            Role::Sidecar => self.came_up,
-            Role::Main | Role::Ephemeral => true,
+            ContainerRole::Init => self.succeeded(),
+            ContainerRole::Sidecar => self.came_up,
+            ContainerRole::Main | ContainerRole::Ephemeral => true,
         }
     }
 
@@ -258,9 +264,10 @@ impl Container {
                 Readiness { started: probes.started(), ready: probes.ready() }
             }
             State::Stopping { ready, .. } => Readiness { started: true, ready: *ready },
-            State::Done => {
-                Readiness { started: false, ready: self.role == Role::Init && self.succeeded() }
-            }
+            State::Done => Readiness {
+                started: false,
+                ready: self.role == ContainerRole::Init && self.succeeded(),
+            },
             State::PostStart { .. }
             | State::Waiting
             | State::Inspecting

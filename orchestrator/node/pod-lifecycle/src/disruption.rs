@@ -6,8 +6,8 @@
 
 use super::container::{State, StopCause};
 use super::eviction::{self, EVICTED};
-use super::resources::Role;
-use super::{Intent, PodLifecycle, Refusal};
+use super::resources::ContainerRole;
+use super::{Intent, PodLifecycle, Rejection};
 
 /// The reason of the condition.
 pub(super) const BY_NODE: &str = "TerminationByKubelet";
@@ -39,19 +39,19 @@ impl PodLifecycle {
         }
         let reported = self.pod.status.iter().filter(|it| it.reason.as_deref() == Some(EVICTED));
         let reported = reported.map(|it| (EVICTED, it.message.as_deref().unwrap_or_default()));
-        let own = self.containers.iter().filter(|known| known.role != Role::Ephemeral);
+        let own = self.containers.iter().filter(|known| known.role != ContainerRole::Ephemeral);
         let recorded = own.filter_map(|known| match known.ended.as_ref()?.reason.as_str() {
             SHUT_DOWN => Some((TERMINATED, "The node was shut down while the pod ran.")),
             EVICTED => Some((EVICTED, "The pod had to leave for what it took of the disk.")),
             _ => None,
         });
         let Some((reason, message)) = reported.chain(recorded).next() else { return };
-        self.verdict = Some(Refusal { reason: reason.to_owned(), message: message.to_owned() });
+        self.verdict = Some(Rejection { reason: reason.to_owned(), message: message.to_owned() });
         self.intent = self.intent.max(Intent::Finish);
     }
 
     /// Why the node ends the pod, if that is for the node's own sake.
-    pub(super) fn disruption(&self) -> Option<&Refusal> {
+    pub(super) fn disruption(&self) -> Option<&Rejection> {
         self.verdict.as_ref().filter(|it| it.reason == TERMINATED || eviction::is_for_node(it))
     }
 }

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use podium_types::k8s::api::core::v1::{self as core, EphemeralContainer, Pod};
 
 use super::container::Container;
-use super::resources::Role;
+use super::resources::ContainerRole;
 use super::{Intent, PodLifecycle};
 
 /// The container of this name, of whatever kind.
@@ -57,7 +57,8 @@ impl PodLifecycle {
         }
         for added in ephemeral_containers(&self.pod) {
             if self.containers.iter().all(|known| known.name != added.name) {
-                self.containers.push(Container::new(&as_container(added), Role::Ephemeral));
+                self.containers
+                    .push(Container::new(&as_container(added), ContainerRole::Ephemeral));
             }
         }
     }

@@ -14,8 +14,8 @@ use std::time::Duration;
 use podium_types::k8s::api::core::v1::{Container, Pod};
 use podium_types::quantity::Quantity;
 
-use crate::Refusal;
-use crate::resources::Role;
+use crate::Rejection;
+use crate::resources::ContainerRole;
 use crate::resources::pod_requests;
 
 /// The resource of the API that all of this is about.
@@ -54,7 +54,7 @@ pub struct Disk {
 
 /// What a disk runs out of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Short {
+enum DiskResource {
     Bytes,
     Files,
 }
@@ -66,11 +66,11 @@ impl Disk {
         self.shortage().is_some()
     }
 
-    fn shortage(&self) -> Option<Short> {
+    fn shortage(&self) -> Option<DiskResource> {
         if self.free_bytes < part(self.bytes, FREE_BYTES_PERCENT) {
-            return Some(Short::Bytes);
+            return Some(DiskResource::Bytes);
         }
-        (self.free_files < part(self.files, FREE_FILES_PERCENT)).then_some(Short::Files)
+        (self.free_files < part(self.files, FREE_FILES_PERCENT)).then_some(DiskResource::Files)
     }
 }
 
@@ -102,7 +102,7 @@ impl DiskUsage {
 
 /// A pod that holds something of the node's disk.
 #[derive(Debug, Clone, Copy)]
-pub struct Resident<'a> {
+pub struct PodDiskUsage<'a> {
     /// Its object.
     pub pod: &'a Pod,
     /// What it has written.
@@ -119,7 +119,7 @@ pub struct Eviction {
     /// The pod's uid.
     pub uid: String,
     /// For its status and an event.
-    pub verdict: Refusal,
+    pub verdict: Rejection,
 }
 
 /// Whether the spec limits what the pod may write, so that it has to be measured also when there is room.
@@ -148,11 +148,12 @@ impl Evictions {
         &mut self,
         now: Duration,
         disk: Disk,
-        residents: &[Resident<'_>],
+        residents: &[PodDiskUsage<'_>],
     ) -> Vec<Eviction> {
         self.leaving.retain(|uid, _| residents.iter().any(|resident| uid_of(resident.pod) == uid));
-        let evictable =
-            |it: &&Resident<'_>| !is_critical(it.pod) && !self.leaving.contains_key(uid_of(it.pod));
+        let evictable = |it: &&PodDiskUsage<'_>| {
+            !is_critical(it.pod) && !self.leaving.contains_key(uid_of(it.pod))
+        };
         let stay: Vec<_> = residents.iter().filter(evictable).collect();
         let over = stay.iter().filter_map(|it| Some(eviction(it.pod, over_limit(it)?)));
         let mut decided: Vec<_> = over.collect();
@@ -162,8 +163,8 @@ impl Evictions {
             && !self.leaving.values().any(is_awaited)
         {
             let worth = match short {
-                Short::Bytes => part(disk.bytes, WORTH_PERCENT),
-                Short::Files => part(disk.files, WORTH_PERCENT),
+                DiskResource::Bytes => part(disk.bytes, WORTH_PERCENT),
+                DiskResource::Files => part(disk.files, WORTH_PERCENT),
             };
             let helpful = stay.into_iter().filter(|resident| held(resident, short) >= worth);
             let first = helpful.min_by_key(|resident| rank(resident, short));
@@ -185,30 +186,30 @@ impl Evictions {
 
 /// Whether a pod leaves because its node is short, not for a limit of its own. The message tells, since that is what outlives the
 /// node program, in the pod's status.
-pub(crate) fn is_for_node(verdict: &Refusal) -> bool {
+pub(crate) fn is_for_node(verdict: &Rejection) -> bool {
     verdict.reason == EVICTED && verdict.message.starts_with(NODE_IS_SHORT)
 }
 
 fn eviction(pod: &Pod, message: String) -> Eviction {
-    let verdict = Refusal { reason: EVICTED.to_owned(), message };
+    let verdict = Rejection { reason: EVICTED.to_owned(), message };
     Eviction { uid: uid_of(pod).to_owned(), verdict }
 }
 
 /// What the pod holds of what is short.
-fn held(resident: &Resident<'_>, short: Short) -> u64 {
+fn held(resident: &PodDiskUsage<'_>, short: DiskResource) -> u64 {
     match short {
         _ if resident.usage.uncounted => u64::MAX,
-        Short::Bytes => resident.usage.bytes(),
-        Short::Files => resident.usage.files,
+        DiskResource::Bytes => resident.usage.bytes(),
+        DiskResource::Files => resident.usage.files,
     }
 }
 
 /// The least goes first.
-fn rank(resident: &Resident<'_>, short: Short) -> (bool, i32, Reverse<u64>) {
+fn rank(resident: &PodDiskUsage<'_>, short: DiskResource) -> (bool, i32, Reverse<u64>) {
     // Nobody asks for files.
     let asked = match short {
-        Short::Bytes => pod_requests(resident.pod).get(STORAGE),
-        Short::Files => 0,
+        DiskResource::Bytes => pod_requests(resident.pod).get(STORAGE),
+        DiskResource::Files => 0,
     };
     let beyond = held(resident, short).saturating_sub(u64::try_from(asked).unwrap_or(0));
     (beyond == 0, priority(resident.pod), Reverse(beyond))
@@ -227,8 +228,8 @@ fn uid_of(pod: &Pod) -> &str {
 }
 
 /// Which of its limits the pod has passed, in kubelet's words.
-fn over_limit(resident: &Resident<'_>) -> Option<String> {
-    let Resident { pod, usage } = resident;
+fn over_limit(resident: &PodDiskUsage<'_>) -> Option<String> {
+    let PodDiskUsage { pod, usage } = resident;
     let spec = pod.spec.as_ref()?;
     for volume in spec.volumes.iter().flatten() {
         let limit = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref());
@@ -262,8 +263,11 @@ fn exceeds(used: u64, limit: Quantity) -> bool {
 /// What the pod may write as a whole: its containers' limits together, or that of an init container, if larger.
 fn storage_limit(pod: &Pod) -> Option<Quantity> {
     let spec = pod.spec.as_ref()?;
-    let sidecars =
-        spec.init_containers.iter().flatten().filter(|it| Role::of_init(it) == Role::Sidecar);
+    let sidecars = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .filter(|it| ContainerRole::of_init(it) == ContainerRole::Sidecar);
     let together = spec
         .containers
         .iter()
@@ -284,11 +288,13 @@ fn container_request(container: &Container) -> Quantity {
     request.unwrap_or(Quantity::ZERO)
 }
 
-fn shortage_message(resident: &Resident<'_>, disk: Disk, short: Short) -> String {
+fn shortage_message(resident: &PodDiskUsage<'_>, disk: Disk, short: DiskResource) -> String {
     let bytes = |amount: u64| Quantity::from_bytes(i64::try_from(amount).unwrap_or(i64::MAX));
     let (resource, threshold, free) = match short {
-        Short::Bytes => (STORAGE, part(disk.bytes, FREE_BYTES_PERCENT), bytes(disk.free_bytes)),
-        Short::Files => {
+        DiskResource::Bytes => {
+            (STORAGE, part(disk.bytes, FREE_BYTES_PERCENT), bytes(disk.free_bytes))
+        }
+        DiskResource::Files => {
             let free = i64::try_from(disk.free_files).unwrap_or(i64::MAX);
             ("inodes", part(disk.files, FREE_FILES_PERCENT), Quantity::from_value(free))
         }
@@ -298,7 +304,7 @@ fn shortage_message(resident: &Resident<'_>, disk: Disk, short: Short) -> String
         bytes(threshold)
     );
     let containers = resident.pod.spec.iter().flat_map(|spec| &spec.containers);
-    for container in containers.filter(|_| short == Short::Bytes) {
+    for container in containers.filter(|_| short == DiskResource::Bytes) {
         let used = bytes(resident.usage.containers.get(&container.name).copied().unwrap_or(0));
         let request = container_request(container);
         if used > request {

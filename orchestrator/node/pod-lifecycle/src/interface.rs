@@ -15,7 +15,7 @@ use podium_types::k8s::api::core::v1::{Pod, PodStatus};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::admission::Refusal;
+use super::admission::Rejection;
 use super::record::PodRecord;
 
 /// One run of a container: the attempt counts from 0 and never goes back, so it is also the restart count.
@@ -54,7 +54,7 @@ impl fmt::Display for Instance {
 
 /// What is known of a container image on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageFacts {
+pub struct ImageInfo {
     /// The reference as the pod's spec gives it.
     pub requested: String,
     /// The full reference as the status shows it, for example `docker.io/library/busybox:latest`.
@@ -162,9 +162,9 @@ pub enum PodEvent {
     },
     /// The pod takes too much of its node, and has to leave at once: its object stays, failed for this reason. See
     /// [`crate::eviction`].
-    Evicted(Refusal),
+    Evicted(Rejection),
     /// The node's word on the size that the pod [asks for](super::PodLifecycle::wish).
-    SizeJudged(Result<(), Refusal>),
+    SizeJudged(Result<(), Rejection>),
     /// Answers [`PodCommand::Resize`], with the cause if it failed.
     Resized(Result<(), String>),
     /// Answers [`PodCommand::Persist`].
@@ -210,14 +210,14 @@ pub enum PodEvent {
         /// Whose image.
         container: String,
         /// The image if this node has it whole.
-        found: Option<ImageFacts>,
+        found: Option<ImageInfo>,
     },
     /// Answers [`PodCommand::PullImage`].
     ImagePulled {
         /// Whose image.
         container: String,
         /// The image.
-        image: ImageFacts,
+        image: ImageInfo,
         /// How long the registry took.
         took: Duration,
     },
@@ -290,7 +290,7 @@ pub enum PodEvent {
 
 /// Something to be recorded as an Event object about the pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Occurrence {
+pub struct LifecycleEvent {
     /// Normal or Warning.
     pub severity: Severity,
     /// One CamelCase word that programs match on.
@@ -368,7 +368,7 @@ pub enum PodCommand {
     /// Write the status to the API.
     ReportStatus(Box<PodStatus>),
     /// Record an Event.
-    Record(Occurrence),
+    Record(LifecycleEvent),
     /// Nothing of the pod is left on the node: delete its object for good. Repeated until [`PodEvent::Removed`] comes.
     DeleteObject,
     /// Delete the pod's record, and put its logs away; the machine is done.

@@ -35,16 +35,16 @@
 
 mod admission;
 mod back_off;
-pub mod bugs;
 mod conditions;
 mod container;
 mod disruption;
 mod ephemeral;
+mod events;
 pub mod eviction;
-mod fetch;
+mod image_pull;
 mod interface;
 mod node;
-mod occurrence;
+pub mod planted_bugs;
 mod probe;
 mod qos;
 mod record;
@@ -65,13 +65,13 @@ use jiff::Timestamp;
 use podium_types::Now;
 use podium_types::k8s::api::core::v1::{self as core, Pod, PodStatus};
 
-pub use admission::{NodeRoom, Refusal, admit, is_machine_port};
+pub use admission::{NodeAllocatable, Rejection, admit, is_machine_port};
 pub use ephemeral::{container_named, ephemeral_containers};
 pub use interface::{
-    Exit, Hook, ImageFacts, Instance, Occurrence, PodCommand, PodEvent, ProbeKind, ProbeOutcome,
+    Exit, Hook, ImageInfo, Instance, LifecycleEvent, PodCommand, PodEvent, ProbeKind, ProbeOutcome,
     PullFailure, StartStage,
 };
-pub use node::{Answer, Dispatch, NodeCommand, NodePods, Remains};
+pub use node::{CommandResult, Dispatch, NodeCommand, NodePods, RecoveredState};
 pub use podium_types::qos::QosClass;
 pub use qos::qos_class;
 pub use record::{ContainerRecord, InstanceState, PodRecord, PodRecordV1, Sandbox, Termination};
@@ -80,7 +80,7 @@ pub use status::{Phase, container_id, is_recursively_read_only, merge_status};
 use conditions::Transitions;
 use container::{Container, State, monotonic_of};
 use record::PodRecord as Record;
-use resources::Role;
+use resources::ContainerRole;
 use setup::SetupStep;
 use stop::Stop;
 use teardown::TeardownStep;
@@ -125,7 +125,7 @@ pub struct PodLifecycle {
     /// The API has the pod no more.
     removed: bool,
     /// A phase and reason that are not the sum of the containers.
-    verdict: Option<Refusal>,
+    verdict: Option<Rejection>,
     containers: Vec<Container>,
     addresses: Vec<IpAddr>,
     started_at: Timestamp,
@@ -136,7 +136,7 @@ pub struct PodLifecycle {
     phase: Phase,
     transitions: Transitions,
     reported: Option<PodStatus>,
-    dispute: status::Dispute,
+    dispute: status::StatusResync,
     resize: resize::Resize,
     /// The sandbox is up and has its network.
     sandbox_ready: bool,
@@ -186,7 +186,7 @@ impl PodLifecycle {
     pub fn new(
         pod: Arc<Pod>,
         settings: Settings,
-        admission: Result<(), Refusal>,
+        admission: Result<(), Rejection>,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) -> Self {
@@ -237,8 +237,8 @@ impl PodLifecycle {
         let main = spec.map(|spec| spec.containers.as_slice()).unwrap_or_default();
         let containers = init
             .iter()
-            .map(|spec| Container::new(spec, Role::of_init(spec)))
-            .chain(main.iter().map(|spec| Container::new(spec, Role::Main)))
+            .map(|spec| Container::new(spec, ContainerRole::of_init(spec)))
+            .chain(main.iter().map(|spec| Container::new(spec, ContainerRole::Main)))
             .collect();
         let status = pod.status.as_ref();
         let started_at =
@@ -247,7 +247,7 @@ impl PodLifecycle {
             phase: Phase::of(status),
             transitions: Transitions::of(status),
             reported: status.cloned(),
-            dispute: status::Dispute::default(),
+            dispute: status::StatusResync::default(),
             resize: resize::Resize::default(),
             stage: Stage::Setup(SetupStep::first()),
             intent: Intent::Run,
@@ -283,24 +283,24 @@ impl PodLifecycle {
             PodEvent::PersistFailed => {
                 self.persist_at = Some(now.monotonic.saturating_add(PERSIST_AGAIN));
             }
-            PodEvent::VolumesReady => self.on_setup_done(setup::Done::Volumes),
-            PodEvent::SandboxStarted => self.on_setup_done(setup::Done::Sandbox),
+            PodEvent::VolumesReady => self.on_setup_done(setup::SetupResult::Volumes),
+            PodEvent::SandboxStarted => self.on_setup_done(setup::SetupResult::Sandbox),
             PodEvent::NetworkAttached { addresses } => {
-                self.on_setup_done(setup::Done::Network(addresses));
+                self.on_setup_done(setup::SetupResult::Network(addresses));
                 self.persist(now, out);
             }
             PodEvent::NodeMoved { addresses } => self.on_node_moved(addresses, now, out),
             PodEvent::VolumesFailed { message } => {
-                self.on_setup_failed(setup::Failed::Volumes, &message, now, out);
+                self.on_setup_failed(setup::SetupFailure::Volumes, &message, now, out);
             }
             PodEvent::VolumesNotAttached { message } => {
-                self.on_setup_failed(setup::Failed::Attachment, &message, now, out);
+                self.on_setup_failed(setup::SetupFailure::Attachment, &message, now, out);
             }
             PodEvent::SandboxFailed { message } => {
-                self.on_setup_failed(setup::Failed::Sandbox, &message, now, out);
+                self.on_setup_failed(setup::SetupFailure::Sandbox, &message, now, out);
             }
             PodEvent::NetworkFailed { message } => {
-                self.on_setup_failed(setup::Failed::Network, &message, now, out);
+                self.on_setup_failed(setup::SetupFailure::Network, &message, now, out);
             }
             PodEvent::SandboxLost => self.on_sandbox_lost(now, out),
             PodEvent::ImageInspected { container, found } => {
@@ -329,9 +329,15 @@ impl PodLifecycle {
                 self.on_probe(&instance, probe, &outcome, now, out);
             }
             PodEvent::EndpointWithdrawn => self.on_withdrawn(),
-            PodEvent::SandboxStopped => self.on_torn_down(teardown::Done::Sandbox, now, out),
-            PodEvent::NetworkDetached => self.on_torn_down(teardown::Done::Network, now, out),
-            PodEvent::VolumesRemoved => self.on_torn_down(teardown::Done::Volumes, now, out),
+            PodEvent::SandboxStopped => {
+                self.on_torn_down(teardown::TeardownResult::Sandbox, now, out)
+            }
+            PodEvent::NetworkDetached => {
+                self.on_torn_down(teardown::TeardownResult::Network, now, out)
+            }
+            PodEvent::VolumesRemoved => {
+                self.on_torn_down(teardown::TeardownResult::Volumes, now, out)
+            }
             PodEvent::TeardownFailed { message } => self.on_teardown_failed(&message, now, out),
         }
         self.settle(now, out);
@@ -508,8 +514,8 @@ impl PodLifecycle {
         let past = self.deadline.is_some_and(|deadline| deadline <= now.monotonic);
         if past && self.intent < Intent::Finish && self.verdict.is_none() {
             let message = "Pod was active on the node longer than the specified deadline";
-            out.push(occurrence::warning("DeadlineExceeded", message.to_owned()));
-            self.verdict = Some(Refusal {
+            out.push(events::warning("DeadlineExceeded", message.to_owned()));
+            self.verdict = Some(Rejection {
                 reason: "DeadlineExceeded".to_owned(),
                 message: message.to_owned(),
             });
@@ -517,14 +523,14 @@ impl PodLifecycle {
         }
     }
 
-    fn refuse_unless(&mut self, admission: Result<(), Refusal>, out: &mut Vec<PodCommand>) {
+    fn refuse_unless(&mut self, admission: Result<(), Rejection>, out: &mut Vec<PodCommand>) {
         let Err(refusal) = admission else { return };
         if self.phase.is_terminal() {
             return;
         }
-        out.push(occurrence::warning_named(refusal.reason.clone(), refusal.message.clone()));
+        out.push(events::warning_named(refusal.reason.clone(), refusal.message.clone()));
         let message = format!("Pod was rejected: {}", refusal.message);
-        self.verdict = Some(Refusal { reason: refusal.reason, message });
+        self.verdict = Some(Rejection { reason: refusal.reason, message });
         self.intent = self.intent.max(Intent::Finish);
         self.stage = Stage::Finished;
     }
@@ -598,8 +604,8 @@ impl PodLifecycle {
     /// All that could run has run: the pod is at its end.
     fn note_end(&mut self) {
         let init_failed =
-            self.containers.iter().any(|known| known.role == Role::Init && known.failed());
-        let mut main = self.containers.iter().filter(|known| known.role == Role::Main);
+            self.containers.iter().any(|known| known.role == ContainerRole::Init && known.failed());
+        let mut main = self.containers.iter().filter(|known| known.role == ContainerRole::Main);
         if init_failed || main.all(|known| matches!(known.state, State::Done)) {
             self.intent = self.intent.max(Intent::Finish);
         }

@@ -19,14 +19,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_types::containment::{Panic, contain};
 use podium_types::k8s::api::core::v1::Pod;
+use podium_types::panic_containment::{Panic, contain};
 use podium_types::{Now, References};
 
 use crate::resize;
 use crate::resources::{Resources, Usage};
 use crate::{
-    NodeRoom, PodCommand, PodEvent, PodLifecycle, PodRecord, Refusal, Sandbox, Settings, admit,
+    NodeAllocatable, PodCommand, PodEvent, PodLifecycle, PodRecord, Rejection, Sandbox, Settings,
+    admit,
 };
 
 use quarantine::{COMPONENT, Quarantine};
@@ -35,25 +36,25 @@ pub use queue::Dispatch;
 
 /// What an earlier run of the node program, or an earlier boot, left of a pod: its record, and its sandbox (`None` after a
 /// reboot).
-pub type Remains = (PodRecord, Option<Sandbox>);
+pub type RecoveredState = (PodRecord, Option<Sandbox>);
 
 /// A command that is to be begun now.
 #[derive(Debug, Clone)]
 pub struct NodeCommand {
     /// The pod's uid.
     pub uid: String,
-    /// What is to be done. [`Answer::Done`] has to follow, after all events that it answers with.
+    /// What is to be done. [`CommandResult::Done`] has to follow, after all events that it answers with.
     pub command: PodCommand,
 }
 
 /// What whoever carries out commands has to say of a pod.
 #[derive(Debug, Clone)]
-pub enum Answer {
+pub enum CommandResult {
     /// Something happened.
     Event(PodEvent),
     /// A command that was dispatched like this is done.
     Done(Dispatch),
-    /// A command panicked. Replaces [`Answer::Done`].
+    /// A command panicked. Replaces [`CommandResult::Done`].
     Panicked(Box<PodCommand>, Panic),
 }
 
@@ -102,7 +103,7 @@ impl NodePods {
         &mut self,
         now: Now,
         pods: Vec<Arc<Pod>>,
-        mut left: BTreeMap<String, Remains>,
+        mut left: BTreeMap<String, RecoveredState>,
         out: &mut Vec<NodeCommand>,
     ) {
         let listed: BTreeSet<&str> = pods.iter().map(|pod| uid_of(pod)).collect();
@@ -181,13 +182,13 @@ impl NodePods {
     }
 
     /// Takes what came of a pod's commands. An answer for a pod that is not here any more is ignored.
-    pub fn hear(&mut self, now: Now, uid: &str, answer: Answer, out: &mut Vec<NodeCommand>) {
+    pub fn hear(&mut self, now: Now, uid: &str, answer: CommandResult, out: &mut Vec<NodeCommand>) {
         match answer {
-            Answer::Event(event) => self.step(now, uid, event, out),
-            Answer::Panicked(command, panic) => {
+            CommandResult::Event(event) => self.step(now, uid, event, out),
+            CommandResult::Panicked(command, panic) => {
                 self.command_panicked(now, uid, (*command, panic), out);
             }
-            Answer::Done(dispatch) => {
+            CommandResult::Done(dispatch) => {
                 let Some(entry) = self.pods.get_mut(uid) else { return };
                 let mut begin = Vec::new();
                 entry.queue.done(dispatch, &mut begin);
@@ -253,12 +254,12 @@ impl NodePods {
     }
 
     /// What the node has for one more pod.
-    fn room(&self) -> NodeRoom {
+    fn room(&self) -> NodeAllocatable {
         let mut used = Usage::default();
         for entry in self.pods.values().filter(|entry| entry.lifecycle.takes_room()) {
             used.add(entry.lifecycle.pod());
         }
-        NodeRoom { allocatable: self.allocatable.clone(), used }
+        NodeAllocatable { allocatable: self.allocatable.clone(), used }
     }
 
     /// Begins with a pod that is not here, or continues from its remains.
@@ -266,7 +267,7 @@ impl NodePods {
         &mut self,
         now: Now,
         pod: Arc<Pod>,
-        remains: Option<Remains>,
+        remains: Option<RecoveredState>,
         out: &mut Vec<NodeCommand>,
     ) {
         match self.create(now, &pod, remains.as_ref()) {
@@ -280,7 +281,7 @@ impl NodePods {
         &self,
         now: Now,
         pod: &Arc<Pod>,
-        remains: Option<&Remains>,
+        remains: Option<&RecoveredState>,
     ) -> Result<(Entry, Vec<PodCommand>), Panic> {
         contain(COMPONENT, || {
             let (pod, settings, mut commands) =
@@ -330,7 +331,7 @@ impl NodePods {
                 let word =
                     match contain(COMPONENT, || resize::judge(known.pod(), &wish, &self.room())) {
                         Ok(word) => word,
-                        Err(panic) => Err(Refusal {
+                        Err(panic) => Err(Rejection {
                             reason: "Infeasible".to_owned(),
                             message: panic.event_message(),
                         }),

@@ -69,7 +69,7 @@ impl Probe {
 
 /// What a probe's answer changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum ProbeAction {
     /// Nothing, or only the status.
     None,
     /// The container is to be restarted.
@@ -155,17 +155,17 @@ impl Probes {
         kind: ProbeKind,
         outcome: &ProbeOutcome,
         now: Duration,
-    ) -> Finding {
+    ) -> ProbeAction {
         let Some(probe) =
             self.startup.iter_mut().chain(&mut self.others).find(|probe| probe.kind == kind)
         else {
-            return Finding::None;
+            return ProbeAction::None;
         };
         probe.in_flight = false;
         let success = match outcome {
             ProbeOutcome::Success => true,
             ProbeOutcome::Failure(_) => false,
-            ProbeOutcome::Unknown(_) => return Finding::None,
+            ProbeOutcome::Unknown(_) => return ProbeAction::None,
         };
         let news = probe.count(success);
         match (kind, success) {
@@ -173,10 +173,12 @@ impl Probes {
                 if news {
                     self.run_others_at_once(now);
                 }
-                Finding::None
+                ProbeAction::None
             }
-            (ProbeKind::Startup | ProbeKind::Liveness, false) if news => Finding::Restart(kind),
-            (ProbeKind::Startup | ProbeKind::Liveness | ProbeKind::Readiness, _) => Finding::None,
+            (ProbeKind::Startup | ProbeKind::Liveness, false) if news => ProbeAction::Restart(kind),
+            (ProbeKind::Startup | ProbeKind::Liveness | ProbeKind::Readiness, _) => {
+                ProbeAction::None
+            }
         }
     }
 
@@ -198,7 +200,7 @@ impl Probes {
 
 #[cfg(test)]
 mod tests {
-    use super::{Finding, Probes};
+    use super::{ProbeAction, Probes};
     use crate::interface::{ProbeKind, ProbeOutcome};
     use podium_types::k8s::api::core::v1 as core;
     use std::time::Duration;
@@ -234,7 +236,7 @@ mod tests {
         assert!(probes.due(at(200)).is_empty(), "a second run started before the first ended");
         assert_eq!(
             probes.answer(ProbeKind::Readiness, &ProbeOutcome::Success, at(106)),
-            Finding::None
+            ProbeAction::None
         );
         assert_eq!(probes.next_wake(), Some(at(115)));
     }
@@ -270,8 +272,8 @@ mod tests {
         let answers: Vec<_> = (0..4)
             .map(|second| probes.answer(ProbeKind::Liveness, &failure(), at(second)))
             .collect();
-        let restart = Finding::Restart(ProbeKind::Liveness);
-        assert_eq!(answers, [Finding::None, restart, Finding::None, Finding::None]);
+        let restart = ProbeAction::Restart(ProbeKind::Liveness);
+        assert_eq!(answers, [ProbeAction::None, restart, ProbeAction::None, ProbeAction::None]);
     }
 
     #[test]
@@ -298,10 +300,10 @@ mod tests {
         };
         let mut probes = Probes::new(&spec, at(0));
         let unknown = ProbeOutcome::Unknown("shim is busy".to_owned());
-        assert_eq!(probes.answer(ProbeKind::Liveness, &unknown, at(1)), Finding::None);
+        assert_eq!(probes.answer(ProbeKind::Liveness, &unknown, at(1)), ProbeAction::None);
         assert_eq!(
             probes.answer(ProbeKind::Liveness, &failure(), at(2)),
-            Finding::Restart(ProbeKind::Liveness)
+            ProbeAction::Restart(ProbeKind::Liveness)
         );
     }
 }

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use podium_types::k8s::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
-use super::interface::{Exit, ImageFacts};
+use super::interface::{Exit, ImageInfo};
 
 /// A pod's record, by version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ pub struct ContainerRecord {
     /// The end of the attempt before that.
     pub previous: Option<Termination>,
     /// The image the newest attempt was made from.
-    pub image: Option<ImageFacts>,
+    pub image: Option<ImageInfo>,
     /// The restart delay that applies, in milliseconds, and when it was last raised.
     pub back_off: Option<(u64, Timestamp)>,
     /// It ended and waits for that delay; otherwise, if it is to run again, it may at once.

@@ -16,10 +16,10 @@ use podium_types::k8s::api::core::v1::{self as core, Pod, ResourceRequirements};
 use podium_types::kinds::core::pod::{INFEASIBLE, RESIZE_PENDING};
 
 use super::admission::out_of;
-use super::conditions::Finding;
+use super::conditions::ConditionState;
 use super::container::{Container, State, StopCause};
 use super::resources::{Resources, pod_requests};
-use super::{Intent, NodeRoom, PodCommand, PodLifecycle, Refusal, Stage, occurrence};
+use super::{Intent, NodeAllocatable, PodCommand, PodLifecycle, Rejection, Stage, events};
 
 /// The condition of a pod whose granted size is not in the kernel yet.
 pub(super) const IN_PROGRESS: &str = "PodResizeInProgress";
@@ -33,7 +33,7 @@ pub(super) struct Resize {
     /// The pod as the API has it, while that is not granted.
     wish: Option<Arc<Pod>>,
     /// Why it is not.
-    refusal: Option<Refusal>,
+    refusal: Option<Rejection>,
     step: Step,
     /// Why the last try has failed.
     failure: Option<String>,
@@ -51,13 +51,13 @@ enum Step {
 }
 
 /// Whether a pod may have the size of `wish`; `room` counts it as it is. What does not grow always fits.
-pub(super) fn judge(pod: &Pod, wish: &Pod, room: &NodeRoom) -> Result<(), Refusal> {
+pub(super) fn judge(pod: &Pod, wish: &Pod, room: &NodeAllocatable) -> Result<(), Rejection> {
     let (has, wanted) = (pod_requests(pod), pod_requests(wish));
     let mut verdict = Ok(());
     for (name, wanted) in wanted.iter().filter(|(name, wanted)| *wanted > has.get(name)) {
         let all = room.allocatable.get(name);
         let others = room.used.requests.get(name).saturating_sub(has.get(name));
-        let refusal = |reason: &str| Refusal {
+        let refusal = |reason: &str| Rejection {
             reason: reason.to_owned(),
             ..out_of(name, wanted, others, all)
         };
@@ -124,17 +124,21 @@ impl PodLifecycle {
         self.take_object(object);
     }
 
-    pub(super) fn on_size_judged(&mut self, word: Result<(), Refusal>, out: &mut Vec<PodCommand>) {
+    pub(super) fn on_size_judged(
+        &mut self,
+        word: Result<(), Rejection>,
+        out: &mut Vec<PodCommand>,
+    ) {
         let Some(wish) = self.wish().cloned() else { return };
         match word {
             Ok(()) => {
                 self.pod = wish;
                 self.resize = Resize { step: Step::Due, ..Resize::default() };
-                out.push(occurrence::normal("ResizeStarted", "Pod resize started".to_owned()));
+                out.push(events::normal("ResizeStarted", "Pod resize started".to_owned()));
             }
             Err(refusal) if self.resize.refusal.is_none() => {
                 let reason = format!("Resize{}", refusal.reason);
-                out.push(occurrence::warning_named(reason, refusal.message.clone()));
+                out.push(events::warning_named(reason, refusal.message.clone()));
                 self.resize.refusal = Some(refusal);
             }
             // The first refusal stands: a status is not written for each pod that comes and goes.
@@ -191,7 +195,7 @@ impl PodLifecycle {
         let failure = result.err();
         if let Some(message) = &failure {
             if failure != self.resize.failure {
-                out.push(occurrence::warning("ResizeError", message.clone()));
+                out.push(events::warning("ResizeError", message.clone()));
             }
             self.resize.step = Step::Failed { again_at: now.monotonic.saturating_add(TRY_AGAIN) };
         } else {
@@ -200,7 +204,7 @@ impl PodLifecycle {
             }
             self.resize.step = Step::Settled;
             self.refresh_volumes(out);
-            out.push(occurrence::normal("ResizeCompleted", "Pod resize completed".to_owned()));
+            out.push(events::normal("ResizeCompleted", "Pod resize completed".to_owned()));
         }
         self.resize.failure = failure;
     }
@@ -211,14 +215,17 @@ impl PodLifecycle {
     }
 
     /// The conditions that a pod has only while it is resized.
-    pub(super) fn find_resize(&self) -> Vec<(&'static str, Finding)> {
+    pub(super) fn find_resize(&self) -> Vec<(&'static str, ConditionState)> {
         let Resize { refusal, step, failure, .. } = &self.resize;
-        let pending =
-            refusal.as_ref().map(|it| (RESIZE_PENDING, Finding::because(&it.reason, &it.message)));
+        let pending = refusal
+            .as_ref()
+            .map(|it| (RESIZE_PENDING, ConditionState::because(&it.reason, &it.message)));
         let under_way = (*step != Step::Settled).then(|| {
             (
                 IN_PROGRESS,
-                failure.as_ref().map_or_else(Finding::yes, |it| Finding::because("Error", it)),
+                failure
+                    .as_ref()
+                    .map_or_else(ConditionState::yes, |it| ConditionState::because("Error", it)),
             )
         });
         pending.into_iter().chain(under_way).filter(|_| self.intent < Intent::Finish).collect()

@@ -122,7 +122,7 @@ impl From<&BTreeMap<String, Quantity>> for Resources {
 
 /// When a container runs, which is how its requests count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum ContainerRole {
     /// As long as the pod does.
     Main,
     /// By itself, before those.
@@ -133,7 +133,7 @@ pub enum Role {
     Ephemeral,
 }
 
-impl Role {
+impl ContainerRole {
     /// That of one of a pod's `initContainers`.
     pub(crate) fn of_init(container: &Container) -> Self {
         if container.restart_policy.as_deref() == Some("Always") {
@@ -150,7 +150,7 @@ impl Role {
 /// Init containers and sidecars are given in their order.
 #[must_use]
 pub fn reserved(
-    containers: impl IntoIterator<Item = (Role, Resources)>,
+    containers: impl IntoIterator<Item = (ContainerRole, Resources)>,
     whole: &Resources,
     overhead: &Resources,
 ) -> Resources {
@@ -159,13 +159,13 @@ pub fn reserved(
     let mut largest_init = Resources::default();
     for (role, requests) in containers {
         match role {
-            Role::Main => total.add(&requests),
-            Role::Ephemeral => {}
-            Role::Sidecar => {
+            ContainerRole::Main => total.add(&requests),
+            ContainerRole::Ephemeral => {}
+            ContainerRole::Sidecar => {
                 sidecars.add(&requests);
                 largest_init.raise(&sidecars);
             }
-            Role::Init => {
+            ContainerRole::Init => {
                 let mut beside = requests;
                 beside.add(&sidecars);
                 largest_init.raise(&beside);
@@ -189,8 +189,11 @@ pub fn pod_requests(pod: &Pod) -> Resources {
         .init_containers
         .iter()
         .flatten()
-        .map(|container| (Role::of_init(container), container_requests(container)));
-    let main = spec.containers.iter().map(|container| (Role::Main, container_requests(container)));
+        .map(|container| (ContainerRole::of_init(container), container_requests(container)));
+    let main = spec
+        .containers
+        .iter()
+        .map(|container| (ContainerRole::Main, container_requests(container)));
     let whole = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     let whole = whole.map(Resources::from).unwrap_or_default();
     let overhead = spec.overhead.as_ref().map(Resources::from).unwrap_or_default();
@@ -255,7 +258,7 @@ pub fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
 
 /// What one pod takes of its node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Needs {
+pub struct PodRequests {
     /// What it reserves.
     pub requests: Resources,
     /// The ports of the node that it takes.
@@ -277,11 +280,11 @@ impl Usage {
     /// Counts a pod in.
     pub fn add(&mut self, pod: &Pod) {
         let host_ports = pod.spec.as_ref().map(host_ports).unwrap_or_default();
-        self.take(&Needs { requests: pod_requests(pod), host_ports });
+        self.take(&PodRequests { requests: pod_requests(pod), host_ports });
     }
 
     /// Counts a pod in that needs this.
-    pub fn take(&mut self, needs: &Needs) {
+    pub fn take(&mut self, needs: &PodRequests) {
         self.pods += 1;
         self.requests.add(&needs.requests);
         for port in &needs.host_ports {
@@ -290,7 +293,7 @@ impl Usage {
     }
 
     /// Counts a pod out that was counted in.
-    pub fn release(&mut self, needs: &Needs) {
+    pub fn release(&mut self, needs: &PodRequests) {
         self.pods = self.pods.saturating_sub(1);
         self.requests.subtract(&needs.requests);
         for port in &needs.host_ports {

@@ -7,27 +7,27 @@ use podium_types::Now;
 use podium_types::k8s::api::core::v1::Pod;
 
 use super::back_off::SETUP;
-use super::container::{Run, State};
+use super::container::{RunningInstance, State};
 use super::interface::{Instance, PodCommand};
 use super::probe::Probes;
 use super::record::{InstanceState, PodRecord, Sandbox};
-use super::start::{After, Fault};
+use super::start::{ExitCause, RestartInputs};
 use super::status::container_id;
-use super::stop::Loss;
+use super::stop::LossCause;
 use super::teardown::TeardownStep;
-use super::{Intent, PodLifecycle, Stage, container::monotonic_of, occurrence};
+use super::{Intent, PodLifecycle, Stage, container::monotonic_of, events};
 
 /// The step of the setup that is next or under way.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SetupStep {
-    what: What,
+    what: SetupStage,
     progress: Progress,
     /// Why the volumes did not come at the last attempt.
     obstacle: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum What {
+enum SetupStage {
     Volumes,
     Sandbox,
     Network,
@@ -46,7 +46,7 @@ enum Progress {
 
 /// What a setup command brought about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Done {
+pub(super) enum SetupResult {
     Volumes,
     Sandbox,
     Network(Vec<IpAddr>),
@@ -54,7 +54,7 @@ pub(super) enum Done {
 
 /// Which setup command failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failed {
+pub(super) enum SetupFailure {
     Volumes,
     /// That for the volumes, as one is not attached to the node.
     Attachment,
@@ -65,10 +65,10 @@ pub(super) enum Failed {
 impl SetupStep {
     /// The whole setup.
     pub(super) fn first() -> Self {
-        Self::due(What::Volumes)
+        Self::due(SetupStage::Volumes)
     }
 
-    fn due(what: What) -> Self {
+    fn due(what: SetupStage) -> Self {
         Self { what, progress: Progress::Due { at: Duration::ZERO }, obstacle: None }
     }
 
@@ -95,9 +95,9 @@ impl PodLifecycle {
         }
         step.progress = Progress::Running { outdated: false };
         out.push(match step.what {
-            What::Volumes => PodCommand::PrepareVolumes,
-            What::Sandbox => PodCommand::StartSandbox,
-            What::Network => PodCommand::AttachNetwork,
+            SetupStage::Volumes => PodCommand::PrepareVolumes,
+            SetupStage::Sandbox => PodCommand::StartSandbox,
+            SetupStage::Network => PodCommand::AttachNetwork,
         });
         false
     }
@@ -112,20 +112,20 @@ impl PodLifecycle {
         self.settings.host_addresses = to;
     }
 
-    pub(super) fn on_setup_done(&mut self, done: Done) {
+    pub(super) fn on_setup_done(&mut self, done: SetupResult) {
         let Stage::Setup(step) = &self.stage else { return };
         if !matches!(step.progress, Progress::Running { .. }) {
             return;
         }
         let next = match (step.what, done) {
-            (What::Volumes, Done::Volumes) => Some(What::Sandbox),
-            (What::Sandbox, Done::Sandbox) => Some(What::Network),
-            (What::Network, Done::Network(addresses)) => {
+            (SetupStage::Volumes, SetupResult::Volumes) => Some(SetupStage::Sandbox),
+            (SetupStage::Sandbox, SetupResult::Sandbox) => Some(SetupStage::Network),
+            (SetupStage::Network, SetupResult::Network(addresses)) => {
                 self.addresses = addresses;
                 self.sandbox_ready = true;
                 None
             }
-            (What::Volumes | What::Sandbox | What::Network, _) => return,
+            (SetupStage::Volumes | SetupStage::Sandbox | SetupStage::Network, _) => return,
         };
         self.retries.reset();
         self.stage = match next {
@@ -136,30 +136,30 @@ impl PodLifecycle {
 
     pub(super) fn on_setup_failed(
         &mut self,
-        failed: Failed,
+        failed: SetupFailure,
         message: &str,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
         let Stage::Setup(step) = &mut self.stage else { return };
         let what = match failed {
-            Failed::Volumes | Failed::Attachment => What::Volumes,
-            Failed::Sandbox => What::Sandbox,
-            Failed::Network => What::Network,
+            SetupFailure::Volumes | SetupFailure::Attachment => SetupStage::Volumes,
+            SetupFailure::Sandbox => SetupStage::Sandbox,
+            SetupFailure::Network => SetupStage::Network,
         };
         let Progress::Running { outdated } = step.progress else { return };
         if what != step.what {
             return;
         }
-        step.obstacle = (what == What::Volumes).then(|| message.to_owned());
+        step.obstacle = (what == SetupStage::Volumes).then(|| message.to_owned());
         self.retries.raise(now.monotonic, now.monotonic);
         let delay = self.retries.current().map_or(SETUP.first, |(delay, _)| delay);
         let delay = if outdated { Duration::ZERO } else { delay };
         step.progress = Progress::Due { at: now.monotonic.saturating_add(delay) };
         out.push(match failed {
-            Failed::Volumes => occurrence::warning("FailedMount", message.to_owned()),
-            Failed::Attachment => occurrence::warning("FailedAttachVolume", message.to_owned()),
-            Failed::Sandbox | Failed::Network => occurrence::warning(
+            SetupFailure::Volumes => events::warning("FailedMount", message.to_owned()),
+            SetupFailure::Attachment => events::warning("FailedAttachVolume", message.to_owned()),
+            SetupFailure::Sandbox | SetupFailure::Network => events::warning(
                 "FailedCreatePodSandBox",
                 format!("Failed to create pod sandbox: {message}"),
             ),
@@ -171,7 +171,7 @@ impl PodLifecycle {
         if let Stage::Setup(step) = &mut self.stage {
             match &mut step.progress {
                 Progress::Due { at } => *at = (*at).min(now),
-                Progress::Running { outdated } => *outdated = step.what == What::Volumes,
+                Progress::Running { outdated } => *outdated = step.what == SetupStage::Volumes,
             }
         }
         for container in &mut self.containers {
@@ -184,11 +184,11 @@ impl PodLifecycle {
     /// The shim died: what ran is dead, and a new sandbox is made unless the pod is ending anyway.
     pub(super) fn on_sandbox_lost(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         match &self.stage {
-            Stage::Active | Stage::Setup(SetupStep { what: What::Network, .. }) => {}
-            Stage::Setup(SetupStep { what: What::Volumes | What::Sandbox, .. }) if self.alive() => {
-            }
+            Stage::Active | Stage::Setup(SetupStep { what: SetupStage::Network, .. }) => {}
+            Stage::Setup(SetupStep { what: SetupStage::Volumes | SetupStage::Sandbox, .. })
+                if self.alive() => {}
             Stage::Stopping(_) => {
-                self.end_all_alive(Loss::Sandbox, now, out);
+                self.end_all_alive(LossCause::Sandbox, now, out);
                 return;
             }
             Stage::Setup(_)
@@ -198,28 +198,27 @@ impl PodLifecycle {
             | Stage::Deleting { .. }
             | Stage::Gone => return,
         }
-        self.end_all_alive(Loss::Sandbox, now, out);
+        self.end_all_alive(LossCause::Sandbox, now, out);
         self.rebuild(out);
     }
 
     /// Goes back to a new sandbox. Init containers run again, as they may have prepared what only the old one had.
     fn rebuild(&mut self, out: &mut Vec<PodCommand>) {
-        let main_left = self
-            .containers
-            .iter()
-            .any(|known| known.role == super::Role::Main && !matches!(known.state, State::Done));
+        let main_left = self.containers.iter().any(|known| {
+            known.role == super::ContainerRole::Main && !matches!(known.state, State::Done)
+        });
         if self.intent != Intent::Run || !main_left {
             return;
         }
         for container in &mut self.containers {
             container.came_up = false;
-            if container.role == super::Role::Init && container.succeeded() {
+            if container.role == super::ContainerRole::Init && container.succeeded() {
                 container.state = State::Waiting;
             }
         }
         if self.containers.iter().any(|known| known.next > 0) {
             let text = "Pod sandbox changed, it will be killed and re-created.";
-            out.push(occurrence::normal("SandboxChanged", text.to_owned()));
+            out.push(events::normal("SandboxChanged", text.to_owned()));
         }
         self.stage = Stage::Teardown(TeardownStep::first());
     }
@@ -254,7 +253,7 @@ impl PodLifecycle {
             }
         }
         let furthest = self.containers.iter().rposition(|it| {
-            it.role != super::Role::Ephemeral && !matches!(it.state, State::Waiting)
+            it.role != super::ContainerRole::Ephemeral && !matches!(it.state, State::Waiting)
         });
         self.containers.iter_mut().take(furthest.unwrap_or(0)).for_each(|it| it.came_up = true);
         self.note_disruption();
@@ -262,7 +261,7 @@ impl PodLifecycle {
             self.stage = Stage::Teardown(TeardownStep::first());
         } else if !alive {
             self.end_all_alive(
-                if sandbox.is_some() { Loss::Sandbox } else { Loss::Machine },
+                if sandbox.is_some() { LossCause::Sandbox } else { LossCause::Machine },
                 now,
                 out,
             );
@@ -285,7 +284,7 @@ impl PodLifecycle {
         let starting = |created| State::Starting { attempt, created, issued: false };
         match found {
             Some(InstanceState::Running { started_at }) => {
-                self.take_over_running(index, Run { attempt, started_at }, now);
+                self.take_over_running(index, RunningInstance { attempt, started_at }, now);
             }
             Some(InstanceState::Exited(exit)) => {
                 self.set_state(index, starting(true));
@@ -303,7 +302,7 @@ impl PodLifecycle {
         }
     }
 
-    fn take_over_running(&mut self, index: usize, run: Run, now: Now) {
+    fn take_over_running(&mut self, index: usize, run: RunningInstance, now: Now) {
         let Some(spec) = self.container_spec(index) else { return };
         let mut probes = Probes::new(&spec, monotonic_of(run.started_at, now));
         let id = container_id(
@@ -332,10 +331,10 @@ impl PodLifecycle {
         let end = self.containers.get(index).and_then(|container| container.ended.clone());
         if let Some(end) = end {
             let failed_at = monotonic_of(end.exit.finished_at, now);
-            let after = After {
+            let after = RestartInputs {
                 code: end.exit.code,
                 failed_at,
-                fault: Fault::Container,
+                fault: ExitCause::Container,
                 ran_well: false,
                 stopped: false,
             };

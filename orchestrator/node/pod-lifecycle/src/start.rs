@@ -6,16 +6,16 @@ use jiff::Timestamp;
 use podium_types::Now;
 
 use super::back_off::{RAN_WELL, RESTART, print_delay};
-use super::container::{Run, State, StopCause, monotonic_of};
+use super::container::{RunningInstance, State, StopCause, monotonic_of};
 use super::interface::{Exit, Hook, Instance, PodCommand, ProbeKind, ProbeOutcome, StartStage};
-use super::probe::{Finding, Probes};
+use super::probe::{ProbeAction, Probes};
 use super::record::Termination;
-use super::resources::Role;
+use super::resources::ContainerRole;
 use super::{Intent, PodLifecycle, Stage};
 
 /// On whose account a container ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum ExitCause {
     /// Its own, or nobody's: it counts as a crash.
     Container,
     /// The node was shut down or lost power: the pod should be back as soon as the node is, however often.
@@ -23,15 +23,15 @@ pub(super) enum Fault {
 }
 
 /// The end of an instance, to be noted.
-pub(super) struct Ending {
+pub(super) struct InstanceExit {
     pub(super) exit: Exit,
     pub(super) reason: &'static str,
-    pub(super) fault: Fault,
+    pub(super) fault: ExitCause,
 }
 
 /// What the decision about a next instance depends on.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct After {
+pub(super) struct RestartInputs {
     pub(super) code: i32,
     /// Monotonic.
     pub(super) failed_at: Duration,
@@ -39,7 +39,7 @@ pub(super) struct After {
     pub(super) ran_well: bool,
     /// It was stopped before its work was done, whatever its code says.
     pub(super) stopped: bool,
-    pub(super) fault: Fault,
+    pub(super) fault: ExitCause,
 }
 
 impl PodLifecycle {
@@ -52,7 +52,7 @@ impl PodLifecycle {
         let mut blocked = false;
         for index in 0..self.containers.len() {
             let Some(container) = self.containers.get(index) else { return };
-            if blocked && container.role != Role::Ephemeral {
+            if blocked && container.role != ContainerRole::Ephemeral {
                 continue;
             }
             match &container.state {
@@ -77,9 +77,9 @@ impl PodLifecycle {
             container.came_up |=
                 matches!(&container.state, State::Running { probes, .. } if probes.started());
             blocked |= match container.role {
-                Role::Init | Role::Sidecar => !container.has_prepared(),
-                Role::Main => container.holds_up_the_next(),
-                Role::Ephemeral => false,
+                ContainerRole::Init | ContainerRole::Sidecar => !container.has_prepared(),
+                ContainerRole::Main => container.holds_up_the_next(),
+                ContainerRole::Ephemeral => false,
             };
         }
     }
@@ -158,7 +158,7 @@ impl PodLifecycle {
         let hook = spec.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.post_start.is_some());
         let Some(container) = self.containers.get_mut(index) else { return };
         let State::Starting { attempt, .. } = container.state else { return };
-        let run = Run { attempt, started_at };
+        let run = RunningInstance { attempt, started_at };
         container.newest = attempt;
         container.create.reset();
         container.previous = container.ended.take().or(container.previous.take());
@@ -197,7 +197,7 @@ impl PodLifecycle {
                 };
                 self.end(
                     index,
-                    Ending { exit, reason: "StartError", fault: Fault::Container },
+                    InstanceExit { exit, reason: "StartError", fault: ExitCause::Container },
                     now,
                     out,
                 );
@@ -226,19 +226,20 @@ impl PodLifecycle {
             (false, _) => "Error",
         };
         // Whoever stops the node is not the container's fault.
-        let fault = if self.intent == Intent::Halt { Fault::Node } else { Fault::Container };
-        self.end(index, Ending { exit, reason, fault }, now, out);
+        let fault =
+            if self.intent == Intent::Halt { ExitCause::Node } else { ExitCause::Container };
+        self.end(index, InstanceExit { exit, reason, fault }, now, out);
     }
 
     /// Notes the end of the current instance, on disk too, and decides what follows.
     pub(super) fn end(
         &mut self,
         index: usize,
-        ending: Ending,
+        ending: InstanceExit,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
-        let Ending { mut exit, reason, fault } = ending;
+        let InstanceExit { mut exit, reason, fault } = ending;
         let reason = self.cut_short(index, exit.code).unwrap_or(reason);
         let is_halted = self.is_halted(index);
         let Some(container) = self.containers.get_mut(index) else { return };
@@ -259,14 +260,14 @@ impl PodLifecycle {
         let ran_well = cause.is_none() && ran >= Some(RAN_WELL);
         let stopped =
             is_halted || matches!(cause, Some(StopCause::Probe(_) | StopCause::PostStart));
-        let after = After { code: exit.code, failed_at, ran_well, stopped, fault };
+        let after = RestartInputs { code: exit.code, failed_at, ran_well, stopped, fault };
         container.ended =
             Some(Termination { attempt: instance.attempt, exit, reason: reason.to_owned() });
         container.state = State::Waiting;
         match cause {
             Some(StopCause::Definition) => self.restart(index, after, now, out),
             Some(StopCause::Resize) => {
-                self.restart(index, After { fault: Fault::Node, ..after }, now, out);
+                self.restart(index, RestartInputs { fault: ExitCause::Node, ..after }, now, out);
             }
             Some(StopCause::Probe(_) | StopCause::PostStart | StopCause::Pod) | None => {
                 self.decide_after_end(index, after, now, out);
@@ -280,7 +281,7 @@ impl PodLifecycle {
     pub(super) fn decide_after_end(
         &mut self,
         index: usize,
-        after: After,
+        after: RestartInputs,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
@@ -304,20 +305,22 @@ impl PodLifecycle {
         let own = spec.restart_policy.as_deref().filter(|policy| !policy.is_empty());
         by_rule
             || match (known.role, own.unwrap_or(self.restart_policy())) {
-                (Role::Ephemeral, _) | (_, "Never") => false,
-                (Role::Init, _) | (Role::Main, "OnFailure") => code != 0 || stopped,
-                (Role::Main | Role::Sidecar, _) => true,
+                (ContainerRole::Ephemeral, _) | (_, "Never") => false,
+                (ContainerRole::Init, _) | (ContainerRole::Main, "OnFailure") => {
+                    code != 0 || stopped
+                }
+                (ContainerRole::Main | ContainerRole::Sidecar, _) => true,
             }
     }
 
     /// Starts the container again: at once the first time, after a good run, and after an end that the node brought about, later after a
     /// delay.
-    fn restart(&mut self, index: usize, after: After, now: Now, out: &mut Vec<PodCommand>) {
+    fn restart(&mut self, index: usize, after: RestartInputs, now: Now, out: &mut Vec<PodCommand>) {
         let title = self.title();
         let quiet = self.intent != Intent::Run
             || matches!(self.stage, Stage::Stopping(_) | Stage::Teardown(_));
         let Some(container) = self.containers.get_mut(index) else { return };
-        if after.fault == Fault::Node {
+        if after.fault == ExitCause::Node {
             container.state = State::Waiting;
             return;
         }
@@ -409,7 +412,7 @@ impl PodLifecycle {
                 out.push(container.warning("Unhealthy", message));
             }
         }
-        if let Finding::Restart(kind) = finding {
+        if let ProbeAction::Restart(kind) = finding {
             let grace = self.probe_grace(index, kind);
             self.begin_stop(index, StopCause::Probe(kind), grace, now, out);
         }

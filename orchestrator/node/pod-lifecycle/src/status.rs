@@ -13,11 +13,11 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use podium_types::kinds::core::pod::{DISRUPTED, RESIZE_PENDING};
 
 use super::conditions::OWNED;
-use super::container::{Container, Run, State};
+use super::container::{Container, RunningInstance, State};
 use super::interface::{Instance, PodCommand};
 use super::record::Termination;
 use super::resize::IN_PROGRESS;
-use super::resources::Role;
+use super::resources::ContainerRole;
 use super::start::crash_loop_message;
 use super::{Intent, NODE_LOST, NODE_NOT_READY, PodLifecycle, Stage, container_named, qos_class};
 
@@ -133,7 +133,7 @@ fn says(condition: &PodCondition, reason: &str) -> bool {
 /// When to say again what the cluster denies. A node that is taken for dead and still reaches the API must not argue
 /// with the leader as fast as both can write.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Dispute {
+pub(super) struct StatusResync {
     last: Option<Duration>,
     due: Option<Duration>,
 }
@@ -141,7 +141,7 @@ pub(super) struct Dispute {
 /// How long a denied status is left alone after it was contradicted.
 const DISPUTE_PAUSE: Duration = Duration::from_secs(10);
 
-impl Dispute {
+impl StatusResync {
     pub(super) fn due(&self) -> Option<Duration> {
         self.due
     }
@@ -168,7 +168,7 @@ impl PodLifecycle {
     /// Forgets what was reported if it was denied, so that it is reported again.
     pub(super) fn contradict(&mut self, now: Now) {
         if self.dispute.due.is_some_and(|due| due <= now.monotonic) {
-            self.dispute = Dispute { last: Some(now.monotonic), due: None };
+            self.dispute = StatusResync { last: Some(now.monotonic), due: None };
             self.reported = self.pod.status.clone();
         }
     }
@@ -193,7 +193,7 @@ impl PodLifecycle {
         self.phase = self.phase.max(phase.unwrap_or(self.phase));
         let conditions = self.conditions(now);
         let ip = |address: &IpAddr| address.to_string();
-        let statuses = |roles: &[Role]| {
+        let statuses = |roles: &[ContainerRole]| {
             let list: Vec<_> = self
                 .containers
                 .iter()
@@ -219,9 +219,9 @@ impl PodLifecycle {
             pod_ips: (!self.addresses.is_empty())
                 .then(|| self.addresses.iter().map(|address| PodIP { ip: ip(address) }).collect()),
             start_time: Some(Time(whole_seconds(self.started_at))),
-            init_container_statuses: statuses(&[Role::Init, Role::Sidecar]),
-            container_statuses: statuses(&[Role::Main]),
-            ephemeral_container_statuses: statuses(&[Role::Ephemeral]),
+            init_container_statuses: statuses(&[ContainerRole::Init, ContainerRole::Sidecar]),
+            container_statuses: statuses(&[ContainerRole::Main]),
+            ephemeral_container_statuses: statuses(&[ContainerRole::Ephemeral]),
             qos_class: Some(qos_class(&self.pod).to_string()),
             observed_generation: self.pod.metadata.generation,
             ..PodStatus::default()
@@ -233,17 +233,15 @@ impl PodLifecycle {
         if self.verdict.is_some() && self.intent >= Intent::Finish && !self.alive() {
             return Phase::Failed;
         }
-        if self
-            .containers
-            .iter()
-            .any(|known| known.role == Role::Init && known.failed() && known.ended.is_some())
-        {
+        if self.containers.iter().any(|known| {
+            known.role == ContainerRole::Init && known.failed() && known.ended.is_some()
+        }) {
             return Phase::Failed;
         }
         if !self.initialized() {
             return Phase::Pending;
         }
-        let main = || self.containers.iter().filter(|known| known.role == Role::Main);
+        let main = || self.containers.iter().filter(|known| known.role == ContainerRole::Main);
         if main().any(Container::is_unstarted) {
             return Phase::Pending;
         }
@@ -270,7 +268,7 @@ impl PodLifecycle {
             image: container.image.as_ref().map_or(image, |facts| facts.name.clone()),
             image_id: container.image.as_ref().map(|facts| facts.id.clone()).unwrap_or_default(),
             container_id: newest.map(|attempt| self.id_of(container, attempt)),
-            ready: readiness.ready && container.role != Role::Ephemeral,
+            ready: readiness.ready && container.role != ContainerRole::Ephemeral,
             started: Some(readiness.started),
             restart_count: i32::try_from(container.newest).unwrap_or(i32::MAX),
             state: Some(state),
@@ -339,9 +337,11 @@ impl PodLifecycle {
     }
 
     fn word_for_waiting(&self, container: &Container) -> &'static str {
-        let has_init =
-            self.containers.iter().any(|known| matches!(known.role, Role::Init | Role::Sidecar));
-        if has_init && container.role != Role::Ephemeral {
+        let has_init = self
+            .containers
+            .iter()
+            .any(|known| matches!(known.role, ContainerRole::Init | ContainerRole::Sidecar));
+        if has_init && container.role != ContainerRole::Ephemeral {
             "PodInitializing"
         } else {
             "ContainerCreating"
@@ -401,7 +401,7 @@ fn waiting(reason: &str, message: Option<String>) -> core::ContainerState {
     }
 }
 
-fn running(run: &Run) -> core::ContainerState {
+fn running(run: &RunningInstance) -> core::ContainerState {
     core::ContainerState {
         running: Some(ContainerStateRunning {
             started_at: Some(Time(whole_seconds(run.started_at))),

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use podium_types::Now;
 
-use super::container::{Container, Run, State, StopCause, StopStep};
+use super::container::{Container, RunningInstance, State, StopCause, StopStep};
 use super::interface::{Exit, Hook, Instance, PodCommand, ProbeKind};
-use super::resources::Role;
-use super::start::{Ending, Fault};
+use super::resources::ContainerRole;
+use super::start::{ExitCause, InstanceExit};
 use super::teardown::TeardownStep;
-use super::{Intent, PodLifecycle, Refusal, Stage, occurrence};
+use super::{Intent, PodLifecycle, Rejection, Stage, events};
 
 /// What a container gets after its preStop hook used up the grace: time to see SIGTERM, as in kubelet.
 const SHORTEST_GRACE: Duration = Duration::from_secs(2);
@@ -30,13 +30,13 @@ const EVICTION_GRACE: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stop {
     began: Duration,
-    gate: Gate,
+    gate: DrainGate,
     /// When the sandbox is killed whatever its containers do.
     limit: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Gate {
+enum DrainGate {
     /// Traffic may still arrive, until this time at the latest.
     Withdrawing { until: Duration },
     /// Containers are being stopped.
@@ -46,8 +46,8 @@ enum Gate {
 impl Stop {
     pub(super) fn next_wake(&self) -> Option<Duration> {
         Some(match self.gate {
-            Gate::Withdrawing { until } => until.min(self.limit),
-            Gate::Open => self.limit,
+            DrainGate::Withdrawing { until } => until.min(self.limit),
+            DrainGate::Open => self.limit,
         })
     }
 }
@@ -62,9 +62,9 @@ impl PodLifecycle {
         let patience = self.settings.withdraw_limit.min(grace.checked_div(2).unwrap_or_default());
         let gate = if self.is_ready() && !patience.is_zero() {
             out.push(PodCommand::WithdrawEndpoint);
-            Gate::Withdrawing { until: now.monotonic.saturating_add(patience) }
+            DrainGate::Withdrawing { until: now.monotonic.saturating_add(patience) }
         } else {
-            Gate::Open
+            DrainGate::Open
         };
         let limit = now
             .monotonic
@@ -87,14 +87,14 @@ impl PodLifecycle {
     /// Stops what lives, and goes on to the teardown when nothing does.
     pub(super) fn drive_stop(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         let Stage::Stopping(stop) = &mut self.stage else { return false };
-        if let Gate::Withdrawing { until } = stop.gate
+        if let DrainGate::Withdrawing { until } = stop.gate
             && until <= now.monotonic
         {
-            stop.gate = Gate::Open;
+            stop.gate = DrainGate::Open;
         }
         let stop = *stop;
         for index in 0..self.containers.len() {
-            let running = stop.gate == Gate::Open
+            let running = stop.gate == DrainGate::Open
                 && self.containers.get(index).is_some_and(|known| {
                     matches!(known.state, State::Running { .. } | State::PostStart { .. })
                 });
@@ -114,16 +114,16 @@ impl PodLifecycle {
     fn serves_others(&self, index: usize) -> bool {
         let mut from_here = self.containers.iter().skip(index);
         matches!(self.stage, Stage::Stopping(_))
-            && from_here.next().is_some_and(|it| it.role == Role::Sidecar)
-            && from_here.any(|it| it.role != Role::Ephemeral && it.is_waited_for())
+            && from_here.next().is_some_and(|it| it.role == ContainerRole::Sidecar)
+            && from_here.any(|it| it.role != ContainerRole::Ephemeral && it.is_waited_for())
     }
 
     /// Ends the pod, unless it is at its end already.
-    pub(super) fn on_evicted(&mut self, verdict: Refusal, now: Now, out: &mut Vec<PodCommand>) {
+    pub(super) fn on_evicted(&mut self, verdict: Rejection, now: Now, out: &mut Vec<PodCommand>) {
         if self.intent >= Intent::Finish || self.verdict.is_some() {
             return;
         }
-        out.push(occurrence::warning_named(verdict.reason.clone(), verdict.message.clone()));
+        out.push(events::warning_named(verdict.reason.clone(), verdict.message.clone()));
         self.verdict = Some(verdict);
         self.intent = Intent::Finish;
         let grace = self.node_limit.map_or(EVICTION_GRACE, |limit| limit.min(EVICTION_GRACE));
@@ -133,7 +133,7 @@ impl PodLifecycle {
 
     pub(super) fn on_withdrawn(&mut self) {
         if let Stage::Stopping(stop) = &mut self.stage {
-            stop.gate = Gate::Open;
+            stop.gate = DrainGate::Open;
         }
     }
 
@@ -178,7 +178,8 @@ impl PodLifecycle {
         let is_held = self.serves_others(index);
         let Some(container) = self.containers.get_mut(index) else { return };
         let name = container.name.clone();
-        let State::Stopping { run: Run { attempt, .. }, step, deadline, .. } = &mut container.state
+        let State::Stopping { run: RunningInstance { attempt, .. }, step, deadline, .. } =
+            &mut container.state
         else {
             return;
         };
@@ -226,7 +227,7 @@ impl PodLifecycle {
         let end = stop.began.saturating_add(grace).max(now.monotonic);
         stop.limit = stop.limit.min(end.saturating_add(SHORTEST_GRACE).saturating_add(SLACK));
         if grace.is_zero() {
-            stop.gate = Gate::Open;
+            stop.gate = DrainGate::Open;
         }
         for container in &mut self.containers {
             if let State::Stopping { step, deadline, .. } = &mut container.state {
@@ -258,12 +259,12 @@ impl PodLifecycle {
     }
 
     /// Notes that everything which was alive has ended in this way, since the sandbox is gone.
-    pub(super) fn end_all_alive(&mut self, loss: Loss, now: Now, out: &mut Vec<PodCommand>) {
+    pub(super) fn end_all_alive(&mut self, loss: LossCause, now: Now, out: &mut Vec<PodCommand>) {
         self.sandbox_ready = false;
         for index in 0..self.containers.len() {
             let Some(container) = self.containers.get_mut(index) else { return };
             if let State::Starting { attempt, created: false, .. } = &container.state
-                && loss == Loss::Sandbox
+                && loss == LossCause::Sandbox
             {
                 // The shim would have said that it made it: the number is not used up.
                 container.next = *attempt;
@@ -293,24 +294,24 @@ impl PodLifecycle {
 
 /// How instances ended whose end no shim recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Loss {
+pub(super) enum LossCause {
     /// Their sandbox was killed whole.
     Sandbox,
     /// Their machine stopped, and nothing is known.
     Machine,
 }
 
-impl Loss {
-    fn ending(self, now: Now) -> Ending {
+impl LossCause {
+    fn ending(self, now: Now) -> InstanceExit {
         let (code, message, reason, fault) = match self {
             Self::Sandbox => {
-                (137, Some("The pod's sandbox was lost".to_owned()), "Error", Fault::Container)
+                (137, Some("The pod's sandbox was lost".to_owned()), "Error", ExitCause::Container)
             }
-            Self::Machine => (255, None, "Unknown", Fault::Node),
+            Self::Machine => (255, None, "Unknown", ExitCause::Node),
         };
         let exit =
             Exit { code, oom_killed: false, started_at: None, finished_at: now.wall, message };
-        Ending { exit, reason, fault }
+        InstanceExit { exit, reason, fault }
     }
 }
 
@@ -354,5 +355,5 @@ fn killing(cause: StopCause, container: &str) -> String {
 
 /// Says that teardown goes on.
 pub(super) fn failed_kill(message: &str) -> PodCommand {
-    occurrence::warning("FailedKillPod", format!("error killing pod: {message}"))
+    events::warning("FailedKillPod", format!("error killing pod: {message}"))
 }

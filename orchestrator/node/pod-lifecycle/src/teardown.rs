@@ -8,7 +8,7 @@ use super::back_off::SETUP;
 use super::container::State;
 use super::interface::PodCommand;
 use super::setup::SetupStep;
-use super::stop::{Loss, failed_kill};
+use super::stop::{LossCause, failed_kill};
 use super::{Intent, PodLifecycle, Stage};
 
 /// How often the deletion of the object is asked for again; the API may be without a leader for a while.
@@ -17,12 +17,12 @@ const DELETE_AGAIN: Duration = Duration::from_secs(10);
 /// The step of the teardown that is next or under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TeardownStep {
-    what: What,
+    what: TeardownStage,
     progress: Progress,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum What {
+enum TeardownStage {
     Sandbox,
     Network,
     Volumes,
@@ -36,7 +36,7 @@ enum Progress {
 
 /// What a teardown command brought about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Done {
+pub(super) enum TeardownResult {
     Sandbox,
     Network,
     Volumes,
@@ -45,7 +45,7 @@ pub(super) enum Done {
 impl TeardownStep {
     /// The whole teardown; how far it goes is decided on the way.
     pub(super) fn first() -> Self {
-        Self { what: What::Sandbox, progress: Progress::Due { at: Duration::ZERO } }
+        Self { what: TeardownStage::Sandbox, progress: Progress::Due { at: Duration::ZERO } }
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
@@ -66,30 +66,35 @@ impl PodLifecycle {
         }
         step.progress = Progress::Running;
         out.push(match step.what {
-            What::Sandbox => PodCommand::StopSandbox,
-            What::Network => PodCommand::DetachNetwork,
-            What::Volumes => PodCommand::RemoveVolumes,
+            TeardownStage::Sandbox => PodCommand::StopSandbox,
+            TeardownStage::Network => PodCommand::DetachNetwork,
+            TeardownStage::Volumes => PodCommand::RemoveVolumes,
         });
         false
     }
 
-    pub(super) fn on_torn_down(&mut self, done: Done, now: Now, out: &mut Vec<PodCommand>) {
+    pub(super) fn on_torn_down(
+        &mut self,
+        done: TeardownResult,
+        now: Now,
+        out: &mut Vec<PodCommand>,
+    ) {
         let Stage::Teardown(step) = &self.stage else { return };
         let step = *step;
         let next = match (step.what, done) {
             _ if step.progress != Progress::Running => return,
-            (What::Sandbox, Done::Sandbox) => {
-                self.end_all_alive(Loss::Sandbox, now, out);
+            (TeardownStage::Sandbox, TeardownResult::Sandbox) => {
+                self.end_all_alive(LossCause::Sandbox, now, out);
                 self.note_disruption();
                 self.sandbox_ready = false;
-                Some(What::Network)
+                Some(TeardownStage::Network)
             }
             // A pod that comes back, in this boot or the next, finds its volumes as it left them.
-            (What::Network, Done::Network) => {
-                (self.intent >= Intent::Finish).then_some(What::Volumes)
+            (TeardownStage::Network, TeardownResult::Network) => {
+                (self.intent >= Intent::Finish).then_some(TeardownStage::Volumes)
             }
-            (What::Volumes, Done::Volumes) => None,
-            (What::Sandbox | What::Network | What::Volumes, _) => return,
+            (TeardownStage::Volumes, TeardownResult::Volumes) => None,
+            (TeardownStage::Sandbox | TeardownStage::Network | TeardownStage::Volumes, _) => return,
         };
         self.retries.reset();
         self.stage = match next {

@@ -4,15 +4,15 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use podium_telemetry::{Page, Series};
+use podium_telemetry::{Exposition, Series};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::export::{Export, Receiver};
+use crate::config::{ExportConfig, Receiver};
 use crate::otlp::{self, Otlp};
 use crate::reader::Reader;
 use crate::syslog::Syslog;
-use crate::{Shipper, syslog};
+use crate::{Exporter, syslog};
 
 /// Between two looks at files that had nothing more; and between two writes of the bookmarks, so that much comes twice after a crash.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -37,10 +37,10 @@ impl From<String> for Failure {
 
 /// What has come of sending, for each receiver and signal.
 #[derive(Debug)]
-pub struct Tallies(Series<2, Tally>);
+pub struct StatsByReceiver(Series<2, DeliveryStats>);
 
 #[derive(Debug, Default)]
-struct Tally {
+struct DeliveryStats {
     sent: u64,
     refused: u64,
     failures: u64,
@@ -48,20 +48,20 @@ struct Tally {
 }
 
 /// A receiver, and what is ready for it.
-enum Way<'a> {
+enum Transport<'a> {
     Otlp(Otlp<'a>, &'static str),
     Syslog(Syslog<'a>),
 }
 
-impl Shipper {
+impl Exporter {
     /// Does what an export says, until the future is dropped.
-    pub async fn ship(self: &Arc<Self>, export: &Export) {
+    pub async fn ship(self: &Arc<Self>, export: &ExportConfig) {
         let of_otlp = export.otlp.as_ref();
         let traces = of_otlp.and_then(|receiver| receiver.traces);
         self.spans.want(traces.map(|it| it.sampling_rate_per_million));
         let logs = of_otlp.filter(|receiver| receiver.logs != Some(false));
-        let logs = logs.map(|receiver| Way::Otlp(Otlp::new(self, receiver), "logs"));
-        let messages = export.syslog.as_ref().map(|it| Way::Syslog(Syslog::new(self, it)));
+        let logs = logs.map(|receiver| Transport::Otlp(Otlp::new(self, receiver), "logs"));
+        let messages = export.syslog.as_ref().map(|it| Transport::Syslog(Syslog::new(self, it)));
         // They end only when the program does.
         let _ = tokio::join!(
             self.ship_logs(export, logs),
@@ -72,8 +72,8 @@ impl Shipper {
     }
 
     /// Writes the metrics of sending.
-    pub fn write(&self, page: &mut Page) {
-        let Tallies(tallies) = &self.tallies;
+    pub fn write(&self, page: &mut Exposition) {
+        let StatsByReceiver(tallies) = &self.tallies;
         page.counter("podium_export_sent_total", "Lines or spans that their receiver has taken.");
         tallies.each(|labels, tally| page.count(labels, tally.sent));
         page.counter("podium_export_refused_total", "Those that it has refused for good.");
@@ -86,8 +86,8 @@ impl Shipper {
 
     async fn ship_logs(
         self: &Arc<Self>,
-        export: &Export,
-        way: Option<Way<'_>>,
+        export: &ExportConfig,
+        way: Option<Transport<'_>>,
     ) -> Result<(), JoinError> {
         let Some(mut way) = way else { return Ok(()) };
         let (shipper, [name, _]) = (Arc::clone(self), way.labels());
@@ -95,7 +95,8 @@ impl Shipper {
         let mut reader = spawn_blocking(move || Reader::open(shipper, name, excluded)).await?;
         let mut saved = Instant::now();
         loop {
-            let encode = if matches!(way, Way::Otlp(..)) { otlp::logs } else { syslog::messages };
+            let encode =
+                if matches!(way, Transport::Otlp(..)) { otlp::logs } else { syslog::messages };
             let (count, is_full, body);
             (count, is_full, body, reader) = spawn_blocking(move || {
                 let batch = reader.read();
@@ -117,7 +118,7 @@ impl Shipper {
 
     async fn ship_spans(&self, receiver: Option<&Receiver>) {
         let Some(receiver) = receiver else { return };
-        let mut way = Way::Otlp(Otlp::new(self, receiver), "traces");
+        let mut way = Transport::Otlp(Otlp::new(self, receiver), "traces");
         loop {
             sleep(PAUSE).await;
             let spans = self.spans.take();
@@ -129,14 +130,14 @@ impl Shipper {
     }
 
     /// Trouble is said when it begins and when it is over: what is said is a line that wants to be sent, too.
-    async fn insist(&self, way: &mut Way<'_>, body: Vec<u8>, count: usize) {
+    async fn insist(&self, way: &mut Transport<'_>, body: Vec<u8>, count: usize) {
         let (body, mut pause) = (bytes::Bytes::from(body), RETRY.0);
         let labels @ [receiver, signal] = way.labels();
         loop {
             let sending = async {
                 match way {
-                    Way::Otlp(otlp, signal) => otlp.post(signal, body.clone()).await,
-                    Way::Syslog(syslog) => syslog.send(&body).await,
+                    Transport::Otlp(otlp, signal) => otlp.post(signal, body.clone()).await,
+                    Transport::Syslog(syslog) => syslog.send(&body).await,
                 }
             };
             let late = |_| Err(format!("no answer within {PATIENCE:?}").into());
@@ -171,13 +172,13 @@ impl Shipper {
     }
 }
 
-impl Default for Tallies {
+impl Default for StatsByReceiver {
     fn default() -> Self {
         Self(Series::new(["receiver", "signal"]))
     }
 }
 
-impl Way<'_> {
+impl Transport<'_> {
     fn labels(&self) -> [&'static str; 2] {
         match self {
             Self::Otlp(_, signal) => ["otlp", signal],

@@ -18,8 +18,8 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+mod config;
 mod delivery;
-mod export;
 mod otlp;
 mod reader;
 mod syslog;
@@ -31,8 +31,8 @@ use std::sync::Arc;
 use podium_telemetry::spans::Spans;
 use serde_json::Value;
 
-pub use delivery::Tallies;
-pub use export::Export;
+pub use config::ExportConfig;
+pub use delivery::StatsByReceiver;
 
 /// What the node knows of the cluster.
 pub trait Cluster: Send + Sync {
@@ -45,7 +45,7 @@ pub trait Cluster: Send + Sync {
 
 /// Where things are on the disk.
 #[derive(Debug, Clone)]
-pub struct Folders {
+pub struct LogDirs {
     /// The logs of pods.
     pub pods: PathBuf,
     /// Where they go when their pod is deleted.
@@ -57,11 +57,11 @@ pub struct Folders {
 }
 
 /// See the crate.
-pub struct Shipper {
+pub struct Exporter {
     /// This machine's name.
     pub node: String,
     /// What it reads and writes.
-    pub folders: Folders,
+    pub folders: LogDirs,
     /// The authorities of the machine's config, in PEM; they count as public ones.
     pub own_authorities: String,
     /// Whose pods, and whose Services.
@@ -69,5 +69,5 @@ pub struct Shipper {
     /// Where the API leaves its spans.
     pub spans: Arc<Spans>,
     /// What has come of it.
-    pub tallies: Tallies,
+    pub tallies: StatsByReceiver,
 }

@@ -12,9 +12,9 @@ use reqwest::redirect::Policy;
 use serde_json::{Value, json};
 use tokio_rustls::rustls::ClientConfig;
 
-use crate::Shipper;
+use crate::Exporter;
+use crate::config::{Receiver, ResolvedEndpoint};
 use crate::delivery::Failure;
-use crate::export::{Place, Receiver};
 use crate::reader::{Batch, Container, Kind, Line, Source};
 
 /// An answer is read only so that its connection can be used again.
@@ -24,14 +24,14 @@ const NAME_BYTES: usize = 253;
 
 /// The way to one receiver.
 pub(crate) struct Otlp<'a> {
-    shipper: &'a Shipper,
+    shipper: &'a Exporter,
     receiver: &'a Receiver,
     /// It keeps its connection for as long as the receiver stays there.
-    client: Option<(Place, Client)>,
+    client: Option<(ResolvedEndpoint, Client)>,
 }
 
 impl<'a> Otlp<'a> {
-    pub(crate) fn new(shipper: &'a Shipper, receiver: &'a Receiver) -> Self {
+    pub(crate) fn new(shipper: &'a Exporter, receiver: &'a Receiver) -> Self {
         Self { shipper, receiver, client: None }
     }
 
@@ -75,7 +75,7 @@ impl<'a> Otlp<'a> {
 }
 
 /// An ExportLogsServiceRequest. Each line is made text at once: as values they would take ten times the room.
-pub(crate) fn logs(shipper: &Shipper, batch: &Batch) -> Vec<u8> {
+pub(crate) fn logs(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
     let each = batch.sources.iter().map(|(source, lines)| {
         let own = match source {
             Source::Machine(program) => vec![("service.name", (*program).into())],
@@ -88,7 +88,7 @@ pub(crate) fn logs(shipper: &Shipper, batch: &Batch) -> Vec<u8> {
 }
 
 /// An ExportTraceServiceRequest.
-pub(crate) fn traces(shipper: &Shipper, spans: Vec<Span>) -> Vec<u8> {
+pub(crate) fn traces(shipper: &Exporter, spans: Vec<Span>) -> Vec<u8> {
     // As Kubernetes' server calls itself.
     let own = vec![("service.name", "apiserver".into())];
     let all = resource(shipper, own, ["scopeSpans", "spans"], spans.into_iter().map(span));
@@ -98,7 +98,7 @@ pub(crate) fn traces(shipper: &Shipper, spans: Vec<Span>) -> Vec<u8> {
 type Attributes = Vec<(&'static str, Value)>;
 
 fn resource(
-    shipper: &Shipper,
+    shipper: &Exporter,
     mut own: Attributes,
     [scopes, field]: [&str; 2],
     items: impl Iterator<Item = Value>,
@@ -112,7 +112,7 @@ fn resource(
 }
 
 /// What it belongs to is known while its pod is there.
-fn of_container(shipper: &Shipper, container: &Container) -> Attributes {
+fn of_container(shipper: &Exporter, container: &Container) -> Attributes {
     let Container { namespace, pod, uid, name, attempt } = container;
     let mut all: Attributes = vec![
         ("k8s.namespace.name", namespace.as_str().into()),

@@ -1,8 +1,8 @@
 //! What one receiver has not got yet, in batches. Everything here blocks.
 
 mod machine;
-mod parts;
 mod pods;
+mod rotated_log;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::Shipper;
+use crate::Exporter;
 
 /// A batch is full with so much text, as JSON spells it. No more is read of a log at once.
 const BATCH_BYTES: usize = 128 * 1024;
@@ -72,17 +72,17 @@ pub(crate) enum Kind {
 /// How far a receiver has got. Later versions read it: fields are only added.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Bookmarks {
-    pods: pods::Marks,
-    machine: machine::Mark,
+struct Checkpoints {
+    pods: pods::PodCheckpoints,
+    machine: machine::Checkpoint,
 }
 
 /// See the module.
 pub(crate) struct Reader {
-    shipper: Arc<Shipper>,
+    shipper: Arc<Exporter>,
     file: PathBuf,
     excluded: BTreeSet<String>,
-    marks: Bookmarks,
+    marks: Checkpoints,
     has_moved: bool,
 }
 
@@ -120,13 +120,13 @@ fn escaped_bytes(text: &str) -> usize {
 
 impl Reader {
     /// Goes on where the receiver of this name was. Without bookmarks that can be read, it begins with all that is there.
-    pub(crate) fn open(shipper: Arc<Shipper>, name: &str, excluded: BTreeSet<String>) -> Self {
+    pub(crate) fn open(shipper: Arc<Exporter>, name: &str, excluded: BTreeSet<String>) -> Self {
         let file = shipper.folders.bookmarks.join(name).with_extension("json");
         let marks = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
         Self { shipper, file, excluded, marks: marks.unwrap_or_default(), has_moved: false }
     }
 
-    pub(crate) fn shipper(&self) -> &Shipper {
+    pub(crate) fn shipper(&self) -> &Exporter {
         &self.shipper
     }
 
@@ -176,6 +176,8 @@ mod tests {
 
     #[test]
     fn exporter_bookmarks_format_matches_its_fixtures() {
-        podium_formats::Format::new("exporter-bookmarks", 1).json::<Bookmarks>("bookmarks").check();
+        podium_formats::Format::new("exporter-bookmarks", 1)
+            .json::<Checkpoints>("bookmarks")
+            .check();
     }
 }

@@ -15,9 +15,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::Shipper;
+use crate::Exporter;
+use crate::config::{Receiver, ResolvedEndpoint};
 use crate::delivery::Failure;
-use crate::export::{Place, Receiver};
 use crate::reader::{Batch, Kind, Source};
 
 /// Names our structured data. The number is the one that RFC 5612 sets aside for those who have none of their own.
@@ -31,14 +31,14 @@ const ECHO: Duration = Duration::from_millis(100);
 
 /// The way to one receiver.
 pub(crate) struct Syslog<'a> {
-    shipper: &'a Shipper,
+    shipper: &'a Exporter,
     receiver: &'a Receiver,
     /// It remembers sessions, so only the first handshake is a whole one.
     tls: Option<Arc<ClientConfig>>,
 }
 
 impl<'a> Syslog<'a> {
-    pub(crate) fn new(shipper: &'a Shipper, receiver: &'a Receiver) -> Self {
+    pub(crate) fn new(shipper: &'a Exporter, receiver: &'a Receiver) -> Self {
         Self { shipper, receiver, tls: None }
     }
 
@@ -52,7 +52,7 @@ impl<'a> Syslog<'a> {
         Ok(sent.map_err(|error| format!("{}: {error}", self.receiver.endpoint))?)
     }
 
-    async fn send_to(&self, place: &Place, frames: &[u8]) -> io::Result<()> {
+    async fn send_to(&self, place: &ResolvedEndpoint, frames: &[u8]) -> io::Result<()> {
         let port = place.url.port().unwrap_or_default();
         let addresses: Vec<SocketAddr> = match place.address {
             Some(address) => vec![(address, port).into()],
@@ -108,7 +108,7 @@ fn unframe<'a>(frames: &mut &'a [u8]) -> Option<&'a str> {
 
 /// A message for each line, each behind its length: nothing that a pod writes begins another.
 #[allow(clippy::arithmetic_side_effects, reason = "facility and severity are small constants")]
-pub(crate) fn messages(shipper: &Shipper, batch: &Batch) -> Vec<u8> {
+pub(crate) fn messages(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
     let mut frames = Vec::new();
     for (source, lines) in &batch.sources {
         // Names of Kubernetes have nothing that would have to be escaped.

@@ -18,13 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use podium_init::flight_recorder::kmsg::Line;
+use podium_init::flight_recorder::{self, FOLDER};
 use podium_init::protocol::Status as MachineStatus;
-use podium_init::recorder::kmsg::Line;
-use podium_init::recorder::{self, FOLDER};
 use podium_node_common::peer_session;
 use podium_peer::frame::{self, FrameError};
 use podium_peer::{Peers, Protocol};
-use podium_uplink::directory::Directory;
+use podium_uplink::machine_directory::MachineDirectory;
 use podium_uplink::worker::Session;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
@@ -33,7 +33,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
 pub use kernel_log::KernelLog;
-pub use receiver::Copies;
+pub use receiver::PeerLogs;
 
 /// One of them may be lost together with the machine.
 const KEEPERS: usize = 2;
@@ -48,7 +48,7 @@ const FORGIVENESS: Duration = Duration::from_secs(600);
 
 /// What a machine says of itself. The order of variants and fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Said {
+enum LogMessage {
     /// Which boot it is about. Comes first.
     Boot(Boot),
     /// What was said, in order.
@@ -66,7 +66,7 @@ struct Boot {
 
 /// The answer to each. The order of variants and fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Noted {
+enum LogAck {
     /// What was said up to then is kept.
     Kept { until: Option<Duration> },
     /// It cannot be kept here. Nothing comes after it.
@@ -75,7 +75,7 @@ enum Noted {
 
 /// Who keeps the words of a machine: of these the first two that can. They are the others in the order of their names, from its own
 /// name on, so that each keeps as much as the next.
-pub fn keepers<'a>(of: &'a str, machines: &'a Directory) -> impl Iterator<Item = &'a str> {
+pub fn keepers<'a>(of: &'a str, machines: &'a MachineDirectory) -> impl Iterator<Item = &'a str> {
     let after = machines.range::<str, _>((Bound::Excluded(of), Bound::Unbounded));
     let before = machines.range::<str, _>((Bound::Unbounded, Bound::Excluded(of)));
     let others = after.chain(before).filter(|(_, entry)| !entry.key.is_empty());
@@ -84,16 +84,16 @@ pub fn keepers<'a>(of: &'a str, machines: &'a Directory) -> impl Iterator<Item =
 
 /// This machine, and the way to the others.
 #[derive(Clone)]
-pub struct LastWords {
+pub struct CrashLogReplicator {
     /// Its name.
     pub name: String,
     /// The other machines.
     pub peers: Arc<Peers>,
     /// Their keys.
-    pub machines: watch::Receiver<Directory>,
+    pub machines: watch::Receiver<MachineDirectory>,
 }
 
-impl LastWords {
+impl CrashLogReplicator {
     /// Tells two others all that is said in this boot; never returns.
     pub fn run(mut self, machine: MachineStatus) -> BoxFuture<'static, ()> {
         Box::pin(async move {
@@ -165,7 +165,7 @@ async fn this_boot(machine: MachineStatus) -> Boot {
     let MachineStatus { boot_id: id, version, kernel, .. } = machine;
     let this = id.clone();
     let before = tokio::task::spawn_blocking(move || {
-        let mut boots = recorder::boots(Path::new(FOLDER)).into_iter();
+        let mut boots = flight_recorder::boots(Path::new(FOLDER)).into_iter();
         let before = boots.find(|boot| boot.about.boot != this);
         before.map(|boot| (boot.about.boot.clone(), boot.cause()))
     });
@@ -178,10 +178,10 @@ async fn tell_on(
     boot: &Boot,
     mut log: KernelLog,
 ) -> Result<String, FrameError> {
-    frame::say(&mut session, &Said::Boot(boot.clone()), PATIENCE).await?;
+    frame::say(&mut session, &LogMessage::Boot(boot.clone()), PATIENCE).await?;
     let kept = match frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? {
-        Noted::Kept { until } => until,
-        Noted::Refused { why } => return Ok(why),
+        LogAck::Kept { until } => until,
+        LogAck::Refused { why } => return Ok(why),
     };
     loop {
         let mut lines = tokio::select! {
@@ -193,10 +193,10 @@ async fn tell_on(
         if lines.is_empty() {
             continue;
         }
-        frame::say(&mut session, &Said::Lines(lines), PATIENCE).await?;
+        frame::say(&mut session, &LogMessage::Lines(lines), PATIENCE).await?;
         match frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? {
-            Noted::Kept { .. } => {}
-            Noted::Refused { why } => return Ok(why),
+            LogAck::Kept { .. } => {}
+            LogAck::Refused { why } => return Ok(why),
         }
     }
 }

@@ -4,22 +4,22 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use podium_exporter::{Cluster, Export, Shipper};
+use podium_exporter::{Cluster, ExportConfig, Exporter};
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::telemetry_export::CLUSTER;
 use podium_types::{GroupResource, ObjectKey, object};
-use podium_uplink::follow::Follower;
+use podium_uplink::informer::Informer;
 use serde_json::Value;
 
 /// What this machine has of the cluster's state.
-pub struct Known(pub Arc<dyn StoreHandle>);
+pub struct ClusterView(pub Arc<dyn StoreHandle>);
 
 /// Never returns.
-pub fn run(shipper: Arc<Shipper>, state: Known) -> BoxFuture<'static, ()> {
+pub fn run(shipper: Arc<Exporter>, state: ClusterView) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let prefix = ObjectKey::prefix(&resources::TELEMETRY_EXPORTS, None);
-        let mut follower = Follower::new(Arc::clone(&state.0), prefix);
+        let mut follower = Informer::new(Arc::clone(&state.0), prefix);
         loop {
             let export = state.export();
             let changed = async {
@@ -35,10 +35,10 @@ pub fn run(shipper: Arc<Shipper>, state: Known) -> BoxFuture<'static, ()> {
     })
 }
 
-impl Known {
-    fn export(&self) -> Export {
+impl ClusterView {
+    fn export(&self) -> ExportConfig {
         let Some(object) = self.get(resources::TELEMETRY_EXPORTS, "", CLUSTER) else {
-            return Export::default();
+            return ExportConfig::default();
         };
         let read = object::from_value(&object["spec"]);
         read.inspect_err(|error| tracing::error!(%error, "the TelemetryExport cannot be read"))
@@ -51,7 +51,7 @@ impl Known {
     }
 }
 
-impl Cluster for Known {
+impl Cluster for ClusterView {
     fn pod(&self, namespace: &str, name: &str) -> Option<Value> {
         self.get(resources::PODS, namespace, name)
     }

@@ -12,59 +12,59 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use podium_agent::Census;
-use podium_api::machines::MetricsPage;
-use podium_dns::{Observed, Source};
-use podium_exporter::Shipper;
-use podium_gateway::control::Order;
+use podium_agent::PodInventory;
+use podium_api::machines::MetricsEndpoint;
+use podium_dns::{DnsStats, Source};
+use podium_exporter::Exporter;
+use podium_gateway::control::ControlRequest;
 use podium_node_network::gateway;
-use podium_telemetry::{Page, containers, machine, process};
-use podium_types::containment::contain;
+use podium_telemetry::{Exposition, containers, machine, process};
+use podium_types::panic_containment::contain;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 /// See the module.
-pub struct Pages {
+pub struct MetricsEndpoints {
     /// What runs here. May block.
-    pub census: Box<dyn Fn() -> Census + Send + Sync>,
-    pub dns: Arc<Observed>,
-    pub shipper: Arc<Shipper>,
+    pub census: Box<dyn Fn() -> PodInventory + Send + Sync>,
+    pub dns: Arc<DnsStats>,
+    pub shipper: Arc<Exporter>,
     /// Up to which revision the service table is programmed.
     pub programmed: Box<dyn Fn() -> u64 + Send + Sync>,
     /// One page is written at a time: those who ask do not take all threads.
     pub turn: Arc<Mutex<()>>,
 }
 
-impl Pages {
-    pub async fn text(self: Arc<Self>, which: MetricsPage) -> io::Result<String> {
+impl MetricsEndpoints {
+    pub async fn text(self: Arc<Self>, which: MetricsEndpoint) -> io::Result<String> {
         let turn = Arc::clone(&self.turn).lock_owned().await;
         let told = match which {
-            MetricsPage::Gateway => gateway::process::ask(&Order::Metrics).await?,
-            MetricsPage::GatewayLog => gateway::process::ask(&Order::Log).await?,
+            MetricsEndpoint::Gateway => gateway::process::ask(&ControlRequest::Metrics).await?,
+            MetricsEndpoint::GatewayLog => gateway::process::ask(&ControlRequest::Log).await?,
             _ => String::new(),
         };
         let write = move || {
-            let (_turn, mut page) = (turn, Page::default());
+            let (_turn, mut page) = (turn, Exposition::default());
             match which {
-                MetricsPage::Agent => self.agent(&mut page),
-                MetricsPage::Containers => {
-                    let Census { root, groups, .. } = (self.census)();
+                MetricsEndpoint::Agent => self.agent(&mut page),
+                MetricsEndpoint::Containers => {
+                    let PodInventory { root, groups, .. } = (self.census)();
                     containers::write(&mut page, &root, &groups);
                 }
-                MetricsPage::Machine => {
+                MetricsEndpoint::Machine => {
                     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
                     machine::write(&mut page, Path::new("/proc"), now);
                 }
-                MetricsPage::Names => names(&mut page, &self.dns),
-                MetricsPage::Gateway | MetricsPage::GatewayLog => return told,
+                MetricsEndpoint::Names => names(&mut page, &self.dns),
+                MetricsEndpoint::Gateway | MetricsEndpoint::GatewayLog => return told,
             }
             page.into_text()
         };
         spawn_blocking(|| contain("metrics", write)).await?.map_err(io::Error::other)
     }
 
-    fn agent(&self, page: &mut Page) {
-        let Census { groups, pod_starts, volumes, .. } = (self.census)();
+    fn agent(&self, page: &mut Exposition) {
+        let PodInventory { groups, pod_starts, volumes, .. } = (self.census)();
         let pods = groups.iter().filter(|group| group.container.is_empty()).count();
         page.gauge("kubelet_node_name", "Which node this is.");
         page.count(&[("node", &self.shipper.node)], 1);
@@ -89,7 +89,7 @@ impl Pages {
     }
 }
 
-fn names(page: &mut Page, dns: &Observed) {
+fn names(page: &mut Exposition, dns: &DnsStats) {
     let answers: Vec<_> = dns.answers().collect();
     let from = |source| answers.iter().filter(|it| it.0 == source).map(|it| it.2).sum::<u64>();
     page.counter("coredns_dns_requests_total", "Questions of this node's pods.");

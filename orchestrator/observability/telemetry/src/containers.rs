@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-use crate::Page;
+use crate::Exposition;
 use crate::machine::{links, named, numbers};
 
 /// The control group of a pod, or of a container that runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Group {
+pub struct Cgroup {
     /// Its folder.
     pub path: PathBuf,
     /// Of its pod.
@@ -41,10 +41,10 @@ const FILES: [&str; 8] = [
 ];
 
 /// The name behind `container_`, and where the value is. Counters end with `_total`.
-type Family = (&'static str, fn(&Files) -> Option<f64>, &'static str);
+type MetricFamily = (&'static str, fn(&Files) -> Option<f64>, &'static str);
 
 #[rustfmt::skip]
-const FAMILIES: [Family; 17] = [
+const FAMILIES: [MetricFamily; 17] = [
     ("cpu_usage_seconds_total", |it| Some(it.named("cpu.stat", "usage_usec")? / 1e6), "Processor time."),
     ("cpu_cfs_periods_total", |it| it.named("cpu.stat", "nr_periods"), "Periods in which it has run under a limit."),
     ("cpu_cfs_throttled_periods_total", |it| it.named("cpu.stat", "nr_throttled"), "Those in which it was held back."),
@@ -68,8 +68,8 @@ const FAMILIES: [Family; 17] = [
 const OF_LINKS: [&str; 4] = ["bytes", "packets", "errors", "packets_dropped"];
 
 /// Writes `container_*` of those groups that are there. `root` is where cgroup2 is mounted.
-pub fn write(page: &mut Page, root: &Path, groups: &[Group]) {
-    let read = |group: &Group| {
+pub fn write(page: &mut Exposition, root: &Path, groups: &[Cgroup]) {
+    let read = |group: &Cgroup| {
         let files = Files::read(&group.path)?;
         let id = Path::new("/").join(group.path.strip_prefix(root).ok()?);
         Some((id.display().to_string(), FAMILIES.map(|(_, value, _)| value(&files))))
@@ -82,7 +82,7 @@ pub fn write(page: &mut Page, root: &Path, groups: &[Group]) {
         } else {
             page.gauge(&name, help)
         };
-        for (Group { namespace, pod, container, image, .. }, (id, values)) in &all {
+        for (Cgroup { namespace, pod, container, image, .. }, (id, values)) in &all {
             let names = ["container", "id", "image", "namespace", "pod"];
             let texts = [container, id, image, namespace, pod].map(String::as_str);
             let labels: Vec<_> = names.into_iter().zip(texts).collect();
@@ -94,7 +94,7 @@ pub fn write(page: &mut Page, root: &Path, groups: &[Group]) {
     network(page, groups);
 }
 
-fn network(page: &mut Page, groups: &[Group]) {
+fn network(page: &mut Exposition, groups: &[Cgroup]) {
     let mut all = Vec::new();
     for group in groups {
         let text = group.process.as_ref().and_then(|it| read_to_string(it.join("net/dev")).ok());
@@ -168,9 +168,9 @@ mod tests {
             std::fs::write(path.join(file), text).expect("a file");
         }
         let [namespace, pod, container, image] = ["n", "p", "c", "i"].map(str::to_owned);
-        let group = Group { process: Some(path.clone()), path, namespace, pod, container, image };
-        let gone = Group { path: root.path().join("gone"), ..Group::default() };
-        let mut page = Page::default();
+        let group = Cgroup { process: Some(path.clone()), path, namespace, pod, container, image };
+        let gone = Cgroup { path: root.path().join("gone"), ..Cgroup::default() };
+        let mut page = Exposition::default();
         write(&mut page, root.path(), &[group, gone]);
         let text = page.into_text();
         let own = "{container=\"c\",id=\"/p/c\",image=\"i\",namespace=\"n\",pod=\"p\"}";

@@ -1,6 +1,6 @@
 //! What is measured, as data: metrics in the text of Prometheus, and spans.
 //!
-//! There is no registry and no thread. What the kernel or the store knows anyway is read when somebody asks, and written into a [`Page`];
+//! There is no registry and no thread. What the kernel or the store knows anyway is read when somebody asks, and written into a [`Exposition`];
 //! what is gone by then is noted in a [`Histogram`] or in [`Series`], by whoever sees it happen. Time is handed in.
 //!
 //! Invariant: nothing here grows without end, whatever the labels are.
@@ -10,13 +10,13 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 pub mod containers;
+mod exposition;
 mod histogram;
 pub mod machine;
-mod page;
 pub mod process;
 mod series;
 pub mod spans;
 
+pub use exposition::{CONTENT_TYPE, Exposition, Labels};
 pub use histogram::Histogram;
-pub use page::{CONTENT_TYPE, Labels, Page};
 pub use series::{OTHER, Series};

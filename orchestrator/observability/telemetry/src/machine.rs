@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustix::param::clock_ticks_per_second;
 
-use crate::Page;
+use crate::Exposition;
 
 pub(crate) use devices::links;
 
@@ -17,9 +17,9 @@ pub(crate) use devices::links;
 const MODES: [&str; 8] = ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
 
 /// File, the word before the number (none: it is the first), and the metric with what it is.
-type Single = (&'static str, &'static str, &'static str, &'static str);
+type ScalarMetric = (&'static str, &'static str, &'static str, &'static str);
 
-const COUNTERS: [Single; 6] = [
+const COUNTERS: [ScalarMetric; 6] = [
     ("stat", "ctxt", "node_context_switches_total", "Switches between tasks."),
     ("stat", "intr", "node_intr_total", "Interrupts."),
     ("stat", "processes", "node_forks_total", "Processes and threads that were begun."),
@@ -27,7 +27,7 @@ const COUNTERS: [Single; 6] = [
     ("vmstat", "pgmajfault", "node_vmstat_pgmajfault", "Page faults that waited for a disk."),
     ("vmstat", "oom_kill", "node_vmstat_oom_kill", "Processes that were killed for memory."),
 ];
-const GAUGES: [Single; 6] = [
+const GAUGES: [ScalarMetric; 6] = [
     ("stat", "btime", "node_boot_time_seconds", "When it booted, since 1970."),
     ("stat", "procs_running", "node_procs_running", "Tasks that can run."),
     ("stat", "procs_blocked", "node_procs_blocked", "Tasks that wait for a device."),
@@ -37,7 +37,7 @@ const GAUGES: [Single; 6] = [
 ];
 
 /// Writes `node_*`, of what is mounted at `proc`. `now` is since 1970.
-pub fn write(page: &mut Page, proc: &Path, now: Duration) {
+pub fn write(page: &mut Exposition, proc: &Path, now: Duration) {
     let read = |file: &str| read_to_string(proc.join(file)).unwrap_or_default();
     let stat = read("stat");
     identity(page, now);
@@ -79,7 +79,7 @@ pub(crate) fn numbers(text: &str) -> impl Iterator<Item = f64> {
     text.split_whitespace().map_while(|word| word.parse().ok())
 }
 
-fn identity(page: &mut Page, now: Duration) {
+fn identity(page: &mut Exposition, now: Duration) {
     let name = rustix::system::uname();
     let parts = [name.machine(), name.nodename(), name.release(), name.sysname(), name.version()];
     let parts = parts.map(|part| part.to_str().unwrap_or_default());
@@ -89,7 +89,7 @@ fn identity(page: &mut Page, now: Duration) {
     page.gauge("node_time_seconds", "Its clock, since 1970.").value(&[], now.as_secs_f64());
 }
 
-fn processors(page: &mut Page, stat: &str) {
+fn processors(page: &mut Exposition, stat: &str) {
     page.counter("node_cpu_seconds_total", "What each processor has spent its time on.");
     let each = stat.lines().filter_map(|line| line.strip_prefix("cpu")?.split_once(' '));
     for (cpu, columns) in each.filter(|(cpu, _)| !cpu.is_empty()) {
@@ -99,7 +99,7 @@ fn processors(page: &mut Page, stat: &str) {
     }
 }
 
-fn memory(page: &mut Page, meminfo: &str) {
+fn memory(page: &mut Exposition, meminfo: &str) {
     for (name, rest) in meminfo.lines().filter_map(|line| line.split_once(':')) {
         let Some(number) = numbers(rest).next() else { continue };
         let (unit, factor) = if rest.ends_with("kB") { ("_bytes", 1024.0) } else { ("", 1.0) };
@@ -108,7 +108,7 @@ fn memory(page: &mut Page, meminfo: &str) {
     }
 }
 
-fn pressure(page: &mut Page, resource: &str, text: &str) {
+fn pressure(page: &mut Exposition, resource: &str, text: &str) {
     for (who, how) in [("some", "waiting"), ("full", "stalled")] {
         let line = text.lines().find(|line| line.starts_with(who));
         if let Some(micros) = line.and_then(|it| numbers(it.split_once("total=")?.1).next()) {
@@ -147,7 +147,7 @@ mod tests {
             std::fs::create_dir_all(file.parent().expect("a folder")).expect("a folder");
             std::fs::write(file, text).expect("a file");
         }
-        let mut page = Page::default();
+        let mut page = Exposition::default();
         write(&mut page, proc.path(), Duration::from_secs(5));
         let text = page.into_text();
         for line in [

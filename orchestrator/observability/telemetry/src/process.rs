@@ -5,11 +5,11 @@ use std::fs::{read_dir, read_to_string};
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
 
-use crate::Page;
+use crate::Exposition;
 use crate::machine::named;
 
 /// Writes `process_*`.
-pub fn write(page: &mut Page) {
+pub fn write(page: &mut Exposition) {
     let stat = read_to_string("/proc/self/stat").unwrap_or_default();
     // Its name may have anything in it. What follows is the third field.
     let Some((_, fields)) = stat.rsplit_once(") ") else { return };

@@ -9,7 +9,7 @@ const MILLION: u32 = 1_000_000;
 
 /// Where a span is in its trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ids {
+pub struct SpanIds {
     /// Of the trace.
     pub trace: u128,
     /// Its own.
@@ -22,7 +22,7 @@ pub struct Ids {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Span {
     /// Where it is.
-    pub ids: Ids,
+    pub ids: SpanIds,
     /// What was asked for, in few words that many requests have in common.
     pub name: String,
     /// Since 1970.
@@ -37,10 +37,10 @@ pub struct Span {
 
 /// Between those who make spans and who sends them. Nothing is traced until [`Spans::want`].
 #[derive(Debug, Default)]
-pub struct Spans(Mutex<Waiting>);
+pub struct Spans(Mutex<SpanQueue>);
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct SpanQueue {
     per_million: Option<u32>,
     spans: Vec<Span>,
     dropped: u64,
@@ -57,7 +57,7 @@ impl Spans {
     }
 
     /// The ids of a request's span, if it is to have one. A client that names its trace has decided that.
-    pub fn sample(&self, traceparent: Option<&str>, random: impl Fn() -> u128) -> Option<Ids> {
+    pub fn sample(&self, traceparent: Option<&str>, random: impl Fn() -> u128) -> Option<SpanIds> {
         let per_million = self.waiting().per_million?;
         let (trace, parent) = match traceparent.and_then(parse) {
             Some((trace, parent, is_sampled)) => is_sampled.then_some((trace, Some(parent)))?,
@@ -68,7 +68,7 @@ impl Spans {
                     .then_some((trace, None))?
             }
         };
-        Some(Ids { trace, span: (random() as u64).max(1), parent })
+        Some(SpanIds { trace, span: (random() as u64).max(1), parent })
     }
 
     /// Lets a span wait, if there is room.
@@ -91,7 +91,7 @@ impl Spans {
         self.waiting().dropped
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn waiting(&self) -> MutexGuard<'_, SpanQueue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -121,7 +121,7 @@ mod tests {
         let spans = Spans::default();
         assert_eq!(spans.sample(Some(SAMPLED), || 7), None);
         spans.want(Some(8));
-        let ids = |trace, parent| Some(Ids { trace, span: 7, parent });
+        let ids = |trace, parent| Some(SpanIds { trace, span: 7, parent });
         assert_eq!(spans.sample(Some(SAMPLED), || 7), ids(0xab, Some(0xcd)));
         assert_eq!(spans.sample(Some(&SAMPLED.replace("-01", "-00")), || 7), None);
         assert_eq!([7, 8].map(|it| spans.sample(None, || it)), [ids(7, None), None]);
@@ -137,7 +137,7 @@ mod tests {
     fn spans_that_nobody_takes_do_not_pile_up() {
         let spans = Spans::default();
         spans.want(Some(0));
-        let ids = Ids { trace: 1, span: 1, parent: None };
+        let ids = SpanIds { trace: 1, span: 1, parent: None };
         let (name, began, time, attributes) = Default::default();
         let span = Span { ids, name, began, time, code: 200, attributes };
         (0..MOST_WAITING + 5).for_each(|_| spans.add(span.clone()));

@@ -13,8 +13,8 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use podium_agent::DriverError;
 use podium_api::client::SharedClient;
-use podium_controllers::disks::order::{self, Task};
-use podium_disks::{Disks, Order};
+use podium_controllers::volume_drivers::node_task::{self, Task};
+use podium_disks::{Disks, FileSpec};
 use podium_node_common::quarantine;
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
@@ -22,7 +22,7 @@ use podium_types::kinds::podium::allotment::{Allotment, AllotmentServer, Allotme
 use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
 use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, Step};
-use podium_uplink::follow::{Follower, Id, with_gone};
+use podium_uplink::informer::{Id, Informer, with_gone};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ const SOON: Duration = Duration::from_secs(1);
 const AT_ONCE: usize = 4;
 
 /// See the module.
-pub struct Keeper {
+pub struct AllotmentReconciler {
     pub node: String,
     pub state: Arc<dyn StoreHandle>,
     pub client: SharedClient,
@@ -49,13 +49,13 @@ pub struct Keeper {
 
 /// What may keep a thread for long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Lane {
+enum WorkClass {
     Plain,
     Copy,
     Server,
 }
 
-impl Lane {
+impl WorkClass {
     fn of(allotment: &Allotment) -> Self {
         match &allotment.spec {
             spec if spec.nfs.is_some() => Self::Server,
@@ -67,13 +67,13 @@ impl Lane {
     }
 }
 
-impl Keeper {
+impl AllotmentReconciler {
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let prefix = ObjectKey::prefix(&resources::ALLOTMENTS, None);
-            let mut follower = Follower::new(Arc::clone(&self.state), prefix);
+            let mut follower = Informer::new(Arc::clone(&self.state), prefix);
             let mut own: BTreeMap<Id, Allotment> = BTreeMap::new();
-            let (mut due, mut begun) = (BTreeSet::<Id>::new(), BTreeMap::<Id, Lane>::new());
+            let (mut due, mut begun) = (BTreeSet::<Id>::new(), BTreeMap::<Id, WorkClass>::new());
             let (mut work, mut looks) = (FuturesUnordered::new(), FuturesUnordered::new());
             let mut next_look = Instant::now();
             loop {
@@ -100,7 +100,7 @@ impl Keeper {
                     Some(id) = work.next() => drop(begun.remove(&id)),
                 }
                 due.retain(|id| {
-                    let Some(lane) = own.get(id).map(Lane::of) else { return false };
+                    let Some(lane) = own.get(id).map(WorkClass::of) else { return false };
                     let is_full = begun.values().filter(|it| **it == lane).count() >= AT_ONCE;
                     if is_full || begun.contains_key(id) {
                         return true;
@@ -160,7 +160,7 @@ impl Keeper {
         let missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
         // The loop of that volume makes the file, when its copy is fit for it.
         let is_awaited = missing && allotment.spec.source.starts_with(SOURCE_PREFIX);
-        order::task(allotment, !missing).filter(|task| !(is_awaited && *task == Task::Make))
+        node_task::task(allotment, !missing).filter(|task| !(is_awaited && *task == Task::Make))
     }
 
     /// Gives the status, if it is another afterwards. Blocks.
@@ -169,7 +169,7 @@ impl Keeper {
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
         let (bytes, block, snapshot) = (spec.bytes, spec.block, spec.snapshot);
         let (disk, source) = (&*spec.disk, &*spec.source);
-        let order = Order { name, bytes, block, snapshot, copy: false, disk, source };
+        let order = FileSpec { name, bytes, block, snapshot, copy: false, disk, source };
         let done = match (task, &spec.nfs) {
             (Task::Miss | Task::Find, _) | (Task::Grow, Some(_)) => Ok(bytes),
             (Task::Make | Task::Erase, Some(server)) => {
@@ -179,7 +179,7 @@ impl Keeper {
             (Task::Grow, None) => self.disks.grow(name, bytes).map_err(told),
             (Task::Erase, None) => self.disks.erase(name).map(|()| 0).map_err(told),
         };
-        let status = order::answer(&allotment.status, task, done.map_err(|error| error.0));
+        let status = node_task::answer(&allotment.status, task, done.map_err(|error| error.0));
         (status != allotment.status).then_some(status)
     }
 

@@ -3,23 +3,23 @@
 //! Logs and images change it all the time, and every node hears each change of a Machine. So a little less is said than there is, and
 //! that stands until it is too much or far too little.
 
-use podium_types::kinds::podium::allotment::Room;
+use podium_types::kinds::podium::allotment::DiskCapacity;
 
 const MIB: u64 = 1 << 20;
 
 /// What to say now, of disks by their names.
-pub(super) fn to_say(said: &[Room], measured: Vec<(String, u64)>) -> Vec<Room> {
+pub(super) fn to_say(said: &[DiskCapacity], measured: Vec<(String, u64)>) -> Vec<DiskCapacity> {
     let of_disk = |(disk, left): (String, u64)| {
         let slack = (left / 32).max(8 * MIB);
         let before = said.iter().find(|room| room.disk == disk).map(|room| room.bytes);
         let stands = before
             .filter(|bytes| (left.saturating_sub(slack.saturating_mul(3))..=left).contains(bytes));
-        Room {
+        DiskCapacity {
             disk,
             bytes: stands.unwrap_or((left.saturating_sub(slack) / MIB).saturating_mul(MIB)),
         }
     };
-    let mut all: Vec<Room> = measured.into_iter().map(of_disk).collect();
+    let mut all: Vec<DiskCapacity> = measured.into_iter().map(of_disk).collect();
     all.sort_by(|one, other| one.disk.cmp(&other.disk));
     all
 }

@@ -8,7 +8,7 @@
 //!
 //! Volumes with copies on several nodes have records and loops of their own: [`replicated`].
 //!
-//! Deliberately elsewhere: what is to be made for whom (`podium_controllers::disks`), and how (`podium_disks`).
+//! Deliberately elsewhere: what is to be made for whom (`podium_controllers::volume_drivers`), and how (`podium_disks`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -26,10 +26,10 @@ use podium_agent::DriverError;
 use podium_disks::DiskError;
 use podium_init::protocol::{Client, Request, SOCKET};
 
-pub use allotment_reconciler::Keeper;
+pub use allotment_reconciler::AllotmentReconciler;
 pub use local::LocalDriver;
 pub use nfs::NfsDriver;
-pub use replicated::{Absence, ReplicatedDriver, Replicator};
+pub use replicated::{Reachability, ReplicatedDriver, Replicator};
 
 /// The files of volumes on STATE, and the mounts of all.
 pub const FOLDER: &str = "/var/lib/podium/volumes";

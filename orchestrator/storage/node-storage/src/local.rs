@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use podium_agent::{DriverError, NodeVolume, Place, VolumeDriver, bind_mount, unmount_all};
+use podium_agent::{
+    DriverError, NodeVolume, VolumeDriver, VolumeLocation, bind_mount, unmount_all,
+};
 use podium_disks::Disks;
 
 use super::{need_module, told};
@@ -28,7 +30,7 @@ impl VolumeDriver for LocalDriver {
         Ok(())
     }
 
-    fn unstage(&self, place: &Place) -> Result<(), DriverError> {
+    fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
         // In this order: in a file system that is mounted there, that name is a pod's.
         unmount_all(&place.staging)?;
         unmount_all(&place.staged_device())?;

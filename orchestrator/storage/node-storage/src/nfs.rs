@@ -11,10 +11,10 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use jiff::{SignedDuration, Timestamp};
 use podium_agent::{
-    Agent, DriverError, NodeVolume, Place, PodRef, Publication, VolumeDriver, VolumeUsage,
-    is_mount_point, unmount_all,
+    Agent, DriverError, NodeVolume, PodRef, PublishRequest, VolumeDriver, VolumeLocation,
+    VolumeUsage, is_mount_point, unmount_all,
 };
-use podium_disks::nfs::{self, Client, Export, Mounted};
+use podium_disks::nfs::{self, Client, Export, MountedExport};
 use podium_store::{StoreHandle, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
@@ -48,7 +48,7 @@ impl NfsDriver {
             loop {
                 let (state, pods) = (self.state.local(), agent.residents());
                 let look = tokio::task::spawn_blocking(move || {
-                    let (mounts, now) = (Mounted::all(), Timestamp::now());
+                    let (mounts, now) = (MountedExport::all(), Timestamp::now());
                     for mount in &mounts {
                         let has_it = |pod: &&PodRef| mount.folder.iter().any(|it| *it == *pod.uid);
                         if pods.iter().find(has_it).is_some_and(|pod| is_overdue(&state, pod, now))
@@ -85,7 +85,7 @@ impl VolumeDriver for NfsDriver {
         Ok(())
     }
 
-    fn publish(&self, volume: &NodeVolume, to: &Publication) -> Result<(), DriverError> {
+    fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
         if is_mount_point(&to.target)? {
             return Ok(());
         }
@@ -113,11 +113,11 @@ impl VolumeDriver for NfsDriver {
     }
 
     /// The server would tell of its whole disk, or let the caller wait.
-    fn usage(&self, _: &Place, _: &Path) -> Result<Option<VolumeUsage>, DriverError> {
+    fn usage(&self, _: &VolumeLocation, _: &Path) -> Result<Option<VolumeUsage>, DriverError> {
         Ok(None)
     }
 
-    fn unpublish(&self, _: &Place, target: &Path) -> Result<(), DriverError> {
+    fn unpublish(&self, _: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
         let folder = target.to_owned();
         match nfs::within(LEAVING, move || unmount_all(&folder)) {
             Some(done) => done,
@@ -126,7 +126,7 @@ impl VolumeDriver for NfsDriver {
         }
     }
 
-    fn unstage(&self, _: &Place) -> Result<(), DriverError> {
+    fn unstage(&self, _: &VolumeLocation) -> Result<(), DriverError> {
         Ok(())
     }
 }

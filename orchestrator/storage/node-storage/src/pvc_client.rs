@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use podium_agent::{BoxFuture, PodVolumeUsage, StorageApi, StorageError, VolumeUsage};
-use podium_api::client::{Refusal, SharedClient};
+use podium_api::client::{ApiError, SharedClient};
 use podium_store::StoreHandle;
-use podium_telemetry::Page;
+use podium_telemetry::Exposition;
 use podium_types::{ObjectKey, Step};
 use serde_json::Value;
 
 /// A metric: its name behind `kubelet_volume_stats_`, what it says, and where that stands.
-type Figure = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
+type VolumeMetric = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
 
-const FIGURES: [Figure; 6] = [
+const FIGURES: [VolumeMetric; 6] = [
     ("kubelet_volume_stats_capacity_bytes", "How large the volume of a claim is.", |it| {
         it.bytes.total
     }),
@@ -55,7 +55,7 @@ impl StorageApi for Storage {
     }
 }
 
-fn error_of(refusal: Refusal) -> StorageError {
+fn error_of(refusal: ApiError) -> StorageError {
     match refusal.reason.as_str() {
         "Conflict" | "AlreadyExists" => StorageError::Conflict,
         _ if refusal.may_pass() => StorageError::Unavailable(refusal.message),
@@ -64,7 +64,7 @@ fn error_of(refusal: Refusal) -> StorageError {
 }
 
 /// Writes how full each claim is, once however many pods have it.
-pub fn write_figures(page: &mut Page, volumes: &[PodVolumeUsage]) {
+pub fn write_figures(page: &mut Exposition, volumes: &[PodVolumeUsage]) {
     let claims: BTreeMap<(&str, &str), &VolumeUsage> = volumes
         .iter()
         .filter_map(|it| Some(((it.pod.namespace.as_str(), it.claim.as_deref()?), &it.usage)))

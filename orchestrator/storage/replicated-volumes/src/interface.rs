@@ -83,18 +83,18 @@ pub struct Record {
 
 /// What the machine has of the volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Observed {
+pub struct ObservedVolume {
     /// How large its copy is; `None` without one, or while its disk cannot be read.
     pub bytes: Option<u64>,
     /// Under which name that is offered.
     pub offer: Option<String>,
     /// The volume, if it is open here, wholly or in part.
-    pub open: Option<Open>,
+    pub open: Option<OpenVolume>,
 }
 
 /// The volume on its writer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Open {
+pub struct OpenVolume {
     /// For how many copies it has slots.
     pub width: usize,
     /// How large it is.
@@ -102,26 +102,26 @@ pub struct Open {
     /// Pods may have it.
     pub mounted: bool,
     /// The ways to copies that are not given up.
-    pub legs: BTreeMap<CopyId, Leg>,
+    pub legs: BTreeMap<CopyId, RaidMember>,
 }
 
 /// The way to one copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Leg {
+pub struct RaidMember {
     /// The offer that it was last connected to; `None` for the writer's own copy.
     pub offer: Option<String>,
     /// Whether that connection lives. A leg that is held although it does has a failing disk.
     pub connected: bool,
     /// How it stands.
-    pub state: LegState,
+    pub state: RaidMemberState,
 }
 
-/// See [`Leg`].
+/// See [`RaidMember`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LegState {
+pub enum RaidMemberState {
     /// Its gate holds writes, or will hold the next.
     Held,
-    /// It needs more steps of [`Work::Seed`].
+    /// It needs more steps of [`DiskOperation::Seed`].
     Seeding {
         /// The part of the volume that has not been scanned yet.
         left_bytes: u64,
@@ -139,7 +139,7 @@ pub enum LegState {
 
 /// What the node believes of the cluster. Both may be wrong.
 #[derive(Clone, Copy)]
-pub struct Surroundings<'a> {
+pub struct ClusterView<'a> {
     /// Whether it has not heard most voters for so long that they would take it for dead, and start its pods elsewhere. It is asked only
     /// while a gate holds.
     pub is_cut_off: &'a dyn Fn() -> bool,
@@ -149,7 +149,7 @@ pub struct Surroundings<'a> {
 
 /// What the node's pods ask for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish {
+pub enum MountRequest {
     /// To have the volume here, whoever has it now.
     Mount,
     /// Nothing any more.
@@ -160,18 +160,18 @@ pub enum Wish {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
     /// With the store.
-    pub call: Option<Call>,
+    pub call: Option<StoreCall>,
     /// With the file or the volume.
-    pub work: Option<Work>,
+    pub work: Option<DiskOperation>,
     /// With gates.
-    pub gate: Option<GateWork>,
+    pub gate: Option<IoHoldOperation>,
     /// When to look again if nothing happens.
     pub pause: Duration,
 }
 
 /// A call to the store itself. Each is answered with the record as it is afterwards.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Call {
+pub enum StoreCall {
     /// Nothing more.
     Read,
     /// Change the record, if it is still this one.
@@ -180,7 +180,7 @@ pub enum Call {
 
 /// What may take long, and wait for a gate. Each may be repeated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Work {
+pub enum DiskOperation {
     /// Make the copy's file.
     Make {
         /// At least.
@@ -223,7 +223,7 @@ pub enum Work {
         /// The dirty bitmap does not cover its differences, so it is seeded first.
         whole: bool,
     },
-    /// Copy the next used blocks to a replica that is [`LegState::Seeding`]. A step is short, so other work can run in between.
+    /// Copy the next used blocks to a replica that is [`RaidMemberState::Seeding`]. A step is short, so other work can run in between.
     Seed(CopyId),
     /// Have so many slots.
     SetWidth(usize),
@@ -243,7 +243,7 @@ pub enum Work {
 
 /// What waits for no gate. Each may be repeated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GateWork {
+pub enum IoHoldOperation {
     /// Lead a held leg to a new offer of its copy.
     Heal(CopyId, CopyOffer),
     /// Go on without a leg.
@@ -255,7 +255,7 @@ pub enum GateWork {
 }
 
 /// For logs: without the names of offers, which are secret.
-impl fmt::Display for Work {
+impl fmt::Display for DiskOperation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Make { .. } => out.write_str("make the copy"),
@@ -280,7 +280,7 @@ impl fmt::Display for Work {
 }
 
 /// Likewise.
-impl fmt::Display for GateWork {
+impl fmt::Display for IoHoldOperation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Heal(leg, _) => write!(out, "heal the way to copy {leg}"),

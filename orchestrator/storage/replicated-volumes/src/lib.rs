@@ -25,16 +25,16 @@
 //! may be older than what its predecessor has done. Beyond that a keeper may be forgotten at any moment.
 //!
 //! Deliberately elsewhere: the record and its legal changes (`podium_types`), where copies are and where pods run (`podium_controllers`),
-//! and the kernel's side (`podium_disks::mirror`).
+//! and the kernel's side (`podium_disks::replicated`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-pub mod bugs;
 mod interface;
-mod keeper;
+pub mod planted_bugs;
+mod reconciler;
 
 pub use interface::{
-    Call, GateWork, Identity, Leg, LegState, Observed, Open, Plan, Record, Surroundings, Timings,
-    Wish, Work,
+    ClusterView, DiskOperation, Identity, IoHoldOperation, MountRequest, ObservedVolume,
+    OpenVolume, Plan, RaidMember, RaidMemberState, Record, StoreCall, Timings,
 };
-pub use keeper::Keeper;
+pub use reconciler::VolumeReconciler;

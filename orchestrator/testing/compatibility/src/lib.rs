@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use podium_store::disk::os::OsDisk;
-use podium_store::{Alone, Config, Encryption, MemberId, Store, TokioRuntime};
+use podium_store::{Config, Encryption, MemberId, NoTransport, Store, TokioRuntime};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -64,7 +64,7 @@ impl Fixture {
         let encryption = Encryption { random: Encryption::system_random, begins_seconds: None };
         let config = Config { encryption: Some(encryption), ..Config::new(member) };
         let disk = OsDisk::open(self.path("raft")).expect("open the store's directory");
-        Store::open(config, Arc::new(disk), Arc::new(Alone)).await.expect("the store opens")
+        Store::open(config, Arc::new(disk), Arc::new(NoTransport)).await.expect("the store opens")
     }
 
     fn unpack(name: &'static str) -> Self {

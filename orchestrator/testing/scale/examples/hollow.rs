@@ -13,12 +13,12 @@ use anyhow::Context as _;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::http::Server;
 use podium_control_plane::serve_api;
-use podium_controllers::health::{Beat, Timings};
+use podium_controllers::node_health::{Heartbeat, Timings};
 use podium_scale::client::Client;
 use podium_scale::control_plane::ControlPlane;
 use podium_scale::hollow::{self, Pod, Stage};
 use podium_scale::leader::Leader;
-use podium_store::{Alone, Member, MemberId, Revision, StoreHandle};
+use podium_store::{Member, MemberId, NoTransport, Revision, StoreHandle};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step};
 use serde_json::{Value, json};
@@ -48,7 +48,8 @@ fn main() -> anyhow::Result<()> {
     std::fs::create_dir_all(&folder)?;
     let files = tempfile::tempdir_in(&folder)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let plane = runtime.block_on(ControlPlane::open(files.path(), MEMBER, 1, Arc::new(Alone)))?;
+    let plane =
+        runtime.block_on(ControlPlane::open(files.path(), MEMBER, 1, Arc::new(NoTransport)))?;
     let served = runtime.block_on(run(&plane, port, &folder.join("kubeconfig")));
     runtime.block_on(plane.member.shutdown());
     served
@@ -76,10 +77,10 @@ async fn run(plane: &ControlPlane, port: u16, kubeconfig: &std::path::Path) -> a
 }
 
 /// All nodes say that they live.
-fn beats() -> BoxStream<'static, Beat> {
+fn beats() -> BoxStream<'static, Heartbeat> {
     let beat = |index| async move {
         tokio::time::sleep(Timings::default().beat / NODES as u32).await;
-        Beat { from: hollow::name(index), ready: true, hears: Default::default() }
+        Heartbeat { from: hollow::name(index), ready: true, hears: Default::default() }
     };
     stream::iter((0..NODES).cycle()).then(beat).boxed()
 }

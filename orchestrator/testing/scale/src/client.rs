@@ -1,10 +1,10 @@
 //! The API as somebody in particular calls it, without a connection: what a voter does when a worker asks.
 
 use futures::future::BoxFuture;
-use podium_api::client::Refusal;
+use podium_api::client::ApiError;
+use podium_api::node_watch::RETRY;
 use podium_api::pipeline::ReadOptions;
-use podium_api::share::RETRY;
-use podium_api::{Pipeline, User, calls};
+use podium_api::{Pipeline, User, step_executor};
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ impl Client {
     ///
     /// # Errors
     /// The API's refusal.
-    pub async fn get(&self, key: &ObjectKey) -> Result<Option<Value>, Refusal> {
+    pub async fn get(&self, key: &ObjectKey) -> Result<Option<Value>, ApiError> {
         let target = self.pipeline.target(key)?;
         match self.pipeline.get(&self.user, &target, &ReadOptions::default()).await {
             Ok(served) => Ok(Some(served.value())),
@@ -45,15 +45,15 @@ impl Client {
     ///
     /// # Errors
     /// The API's refusal.
-    pub async fn call(&self, step: Step) -> Result<(), Refusal> {
-        Ok(calls::make(&self.pipeline, &self.user, step).await.map(drop)?)
+    pub async fn call(&self, step: Step) -> Result<(), ApiError> {
+        Ok(step_executor::make(&self.pipeline, &self.user, step).await.map(drop)?)
     }
 
     /// Makes one call, again and again while the API is busy or has no leader. What was made by a try whose answer was lost is there.
     ///
     /// # Errors
     /// Any other refusal.
-    pub async fn insist(self, step: Step) -> Result<(), Refusal> {
+    pub async fn insist(self, step: Step) -> Result<(), ApiError> {
         let mut is_repeated = false;
         loop {
             match self.call(step.clone()).await {
@@ -73,19 +73,21 @@ impl Client {
 }
 
 impl podium_api::client::Client for Client {
-    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, Refusal>> {
+    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, ApiError>> {
         Box::pin(Self::get(self, key))
     }
 
-    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>> {
-        Box::pin(async { Ok(calls::make(&self.pipeline, &self.user, step).await?) })
+    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async { Ok(step_executor::make(&self.pipeline, &self.user, step).await?) })
     }
 
     fn token<'a>(
         &'a self,
         account: &'a ObjectKey,
         request: Value,
-    ) -> BoxFuture<'a, Result<Value, Refusal>> {
-        Box::pin(async { Ok(calls::token(&self.pipeline, &self.user, account, request).await?) })
+    ) -> BoxFuture<'a, Result<Value, ApiError>> {
+        Box::pin(async {
+            Ok(step_executor::token(&self.pipeline, &self.user, account, request).await?)
+        })
     }
 }

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use podium_scale::usage::{self, Processor};
+use podium_scale::usage::{self, CpuTime};
 use podium_types::Step;
-use podium_uplink::worker::wire::Ask;
+use podium_uplink::worker::wire::WorkerRequest;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
-use crate::member::{self, Look, Whereabouts};
-use crate::nodes::{self, Tally};
+use crate::member::{self, MemberAddresses, MemberReport};
+use crate::nodes::{self, PodCounts};
 use crate::process::Process;
 
 /// Between two looks. Each costs the processes a tenth of a millisecond, on threads that are not counted.
@@ -45,26 +45,26 @@ pub(crate) struct Cluster {
 
 /// How all of it is at one moment.
 #[derive(Debug, Clone)]
-pub(crate) struct Sight {
-    pub(crate) members: Vec<Look>,
-    pub(crate) nodes: Tally,
+pub(crate) struct ClusterSnapshot {
+    pub(crate) members: Vec<MemberReport>,
+    pub(crate) nodes: PodCounts,
 }
 
 /// What has been spent so far.
-pub(crate) struct Spent {
+pub(crate) struct CpuUsage {
     /// By each member.
-    pub(crate) members: Vec<Processor>,
+    pub(crate) members: Vec<CpuTime>,
     /// By the hollow nodes, in milliseconds.
     pub(crate) hollow: f64,
 }
 
-impl Sight {
+impl ClusterSnapshot {
     pub(crate) fn revision(&self) -> u64 {
         self.most(|look| look.revision)
     }
 
     /// What the member says that is furthest.
-    pub(crate) fn most<T: Ord + Default>(&self, of: impl Fn(&Look) -> T) -> T {
+    pub(crate) fn most<T: Ord + Default>(&self, of: impl Fn(&MemberReport) -> T) -> T {
         self.members.iter().map(of).max().unwrap_or_default()
     }
 
@@ -78,22 +78,26 @@ impl Cluster {
     pub(crate) fn start(size: Size, folder: &Path, patience: Duration) -> anyhow::Result<Self> {
         let files = tempfile::Builder::new().prefix("podium-scale-").tempdir_in(folder);
         let files = files.with_context(|| format!("make a folder in {}", folder.display()))?;
-        let (mut members, mut voters) = (Vec::new(), Vec::<Whereabouts>::new());
+        let (mut members, mut voters) = (Vec::new(), Vec::<MemberAddresses>::new());
         for index in 0..size.members {
             let process = Process::start(member::ROLE, patience)?;
             let folder = files.path().to_owned();
-            voters.push(process.ask(&member::Begin { index, factor: size.factor, folder })?);
+            voters.push(process.ask(&member::MemberConfig {
+                index,
+                factor: size.factor,
+                folder,
+            })?);
             members.push(process);
         }
         for process in &members {
-            process.ask::<()>(&member::Order::Meet(voters.clone()))?;
+            process.ask::<()>(&member::MemberCommand::Meet(voters.clone()))?;
         }
-        members[0].ask::<()>(&member::Order::Found(voters.clone()))?;
+        members[0].ask::<()>(&member::MemberCommand::Found(voters.clone()))?;
         let (mut hollow, mut keys) = (Vec::new(), Vec::new());
         let each = nodes::CONNECTIONS_MAX / size.members.max(3);
         for first in (0..size.nodes).step_by(each) {
             let process = Process::start(nodes::ROLE, patience)?;
-            keys.extend(process.ask::<Vec<Vec<u8>>>(&nodes::Begin {
+            keys.extend(process.ask::<Vec<Vec<u8>>>(&nodes::NodesConfig {
                 nodes: first..size.nodes.min(first + each),
                 machines: size.nodes + size.members,
                 factor: size.factor,
@@ -105,39 +109,48 @@ impl Cluster {
     }
 
     /// Of the first member, which users call.
-    pub(crate) fn ask<A: DeserializeOwned>(&self, order: &member::Order) -> anyhow::Result<A> {
+    pub(crate) fn ask<A: DeserializeOwned>(
+        &self,
+        order: &member::MemberCommand,
+    ) -> anyhow::Result<A> {
         self.members[0].ask(order)
     }
 
     pub(crate) fn lead(&self) -> anyhow::Result<()> {
-        self.members.iter().try_for_each(|process| process.ask(&member::Order::Lead))
+        self.members.iter().try_for_each(|process| process.ask(&member::MemberCommand::Lead))
     }
 
     pub(crate) fn live(&self) -> anyhow::Result<()> {
-        self.hollow.iter().try_for_each(|process| process.ask(&nodes::Order::Live))
+        self.hollow.iter().try_for_each(|process| process.ask(&nodes::NodesCommand::Live))
     }
 
     /// As the administrator, so many at once.
     pub(crate) fn call(&self, steps: Vec<Step>, at_once: usize) -> anyhow::Result<()> {
-        let calls: Option<Vec<Ask>> = steps.into_iter().map(Ask::call).collect();
-        self.ask(&member::Order::Call(calls.context("a step that cannot be sent")?, at_once))
+        let calls: Option<Vec<WorkerRequest>> =
+            steps.into_iter().map(WorkerRequest::call).collect();
+        self.ask(&member::MemberCommand::Call(
+            calls.context("a step that cannot be sent")?,
+            at_once,
+        ))
     }
 
     /// The nodes that no longer live fall silent. Gives how many pods ran on them, by their Deployments.
     pub(crate) fn silence(&self) -> anyhow::Result<Vec<(String, usize)>> {
         let mut pods = Vec::new();
         for process in &self.hollow {
-            pods.extend(process.ask::<HashMap<String, usize>>(&nodes::Order::Die(self.living))?);
+            pods.extend(
+                process.ask::<HashMap<String, usize>>(&nodes::NodesCommand::Die(self.living))?,
+            );
         }
         Ok(pods)
     }
 
     /// With the pods of these Deployments counted by themselves.
-    pub(crate) fn look(&self, deployments: &[String]) -> anyhow::Result<Sight> {
-        let looks = self.members.iter().map(|it| it.ask(&member::Order::Look(self.living)));
-        let mut all = Tally { running_of: vec![0; deployments.len()], ..Tally::default() };
+    pub(crate) fn look(&self, deployments: &[String]) -> anyhow::Result<ClusterSnapshot> {
+        let looks = self.members.iter().map(|it| it.ask(&member::MemberCommand::Look(self.living)));
+        let mut all = PodCounts { running_of: vec![0; deployments.len()], ..PodCounts::default() };
         for process in &self.hollow {
-            let tally: Tally = process.ask(&nodes::Order::Look(deployments.to_vec()))?;
+            let tally: PodCounts = process.ask(&nodes::NodesCommand::Look(deployments.to_vec()))?;
             all.bound += tally.bound;
             all.running += tally.running;
             all.running_of.iter_mut().zip(tally.running_of).for_each(|(all, some)| *all += some);
@@ -146,14 +159,14 @@ impl Cluster {
             all.bytes += tally.bytes;
             all.revision = all.revision.into_iter().chain(tally.revision).min();
         }
-        Ok(Sight { members: looks.collect::<anyhow::Result<_>>()?, nodes: all })
+        Ok(ClusterSnapshot { members: looks.collect::<anyhow::Result<_>>()?, nodes: all })
     }
 
     /// Looks until something holds.
     pub(crate) fn until(
         &self,
         what: &str,
-        mut holds: impl FnMut(&Sight) -> anyhow::Result<bool>,
+        mut holds: impl FnMut(&ClusterSnapshot) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
         let begun = Instant::now();
         loop {
@@ -179,12 +192,12 @@ impl Cluster {
         })
     }
 
-    pub(crate) fn spent(&self) -> anyhow::Result<Spent> {
-        let of = |processes: &[Process]| -> anyhow::Result<Vec<Processor>> {
-            processes.iter().map(|process| Processor::spent(process.id())).collect()
+    pub(crate) fn spent(&self) -> anyhow::Result<CpuUsage> {
+        let of = |processes: &[Process]| -> anyhow::Result<Vec<CpuTime>> {
+            processes.iter().map(|process| CpuTime::spent(process.id())).collect()
         };
-        let hollow = of(&self.hollow)?.into_iter().map(Processor::total).sum();
-        Ok(Spent { members: of(&self.members)?, hollow })
+        let hollow = of(&self.hollow)?.into_iter().map(CpuTime::total).sum();
+        Ok(CpuUsage { members: of(&self.members)?, hollow })
     }
 
     /// Of the member that has the most: now, and at most so far.

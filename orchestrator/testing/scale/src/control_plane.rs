@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use podium_api::Pipeline;
+use podium_api::host_traits::SystemClock;
 use podium_api::pipeline::{Cidr, Config, PodRange};
-use podium_api::seams::SystemClock;
 use podium_control_plane::{
     API_PORT, RaftStore, StoreOptions, open_store, pipeline, run_controllers,
 };
 use podium_controllers::Settings;
-use podium_leader::Leading;
+use podium_leader::ControllerManager;
 use podium_store::disk::os::OsDisk;
 use podium_store::{MemberId, StoreHandle, Transport};
 use tokio::runtime::Runtime;
@@ -57,7 +57,7 @@ impl ControlPlane {
 
     /// Runs the controllers from now on, whenever this member leads.
     pub fn lead(&self, leader: Arc<Leader>) {
-        let leading = Leading {
+        let leading = ControllerManager {
             store: Arc::clone(&self.store),
             pipeline: self.pipeline.clone(),
             settings: Settings { leader: leader.name().to_owned(), ..Settings::default() },

@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_api::Pipeline;
-use podium_api::client::{Client as Api, Refusal};
+use podium_api::client::{ApiError, Client as Api};
 use podium_bootstrap::Fingerprint;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Propagation, Step};
@@ -182,7 +182,7 @@ impl Pod {
     ///
     /// # Errors
     /// The API's refusal.
-    pub async fn sync(&self, key: &ObjectKey, pipeline: &Pipeline) -> Result<(), Refusal> {
+    pub async fn sync(&self, key: &ObjectKey, pipeline: &Pipeline) -> Result<(), ApiError> {
         let api = Client::node(pipeline, &self.node);
         self.sync_by(key, &api, &api.now().time()).await
     }
@@ -191,7 +191,7 @@ impl Pod {
     ///
     /// # Errors
     /// The API's refusal.
-    pub async fn sync_by(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), Refusal> {
+    pub async fn sync_by(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), ApiError> {
         let synced = match self.stage {
             Stage::Created | Stage::Running => Ok(()),
             Stage::Bound => self.start(key, api, now).await,
@@ -200,7 +200,7 @@ impl Pod {
         synced.or_else(|refusal| if refusal.is("NotFound") { Ok(()) } else { Err(refusal) })
     }
 
-    async fn start(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), Refusal> {
+    async fn start(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), ApiError> {
         let mut attempt = 1;
         loop {
             let Some(mut object) = api.get(key).await? else { return Ok(()) };
@@ -213,7 +213,7 @@ impl Pod {
         }
     }
 
-    async fn end(&self, key: &ObjectKey, api: &dyn Api) -> Result<(), Refusal> {
+    async fn end(&self, key: &ObjectKey, api: &dyn Api) -> Result<(), ApiError> {
         let step = Step::Delete {
             key: key.clone(),
             uid: self.uid.clone(),

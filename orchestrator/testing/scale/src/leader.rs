@@ -8,8 +8,8 @@ use futures::future::{BoxFuture, pending};
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use podium_controllers::driver::{Backlog, Driver, Input};
-use podium_controllers::health::{Beat, Health, Timings};
-use podium_leader::Surroundings;
+use podium_controllers::node_health::{Heartbeat, NodeHealth, Timings};
+use podium_leader::LeaderEnv;
 use podium_types::{Now, ObjectKey};
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub struct Leader {
     name: String,
     timings: Timings,
-    beats: Box<dyn Fn() -> BoxStream<'static, Beat> + Send + Sync>,
+    beats: Box<dyn Fn() -> BoxStream<'static, Heartbeat> + Send + Sync>,
     state: Mutex<Leadership>,
 }
 
@@ -37,7 +37,7 @@ impl Leader {
     pub fn new(
         name: &str,
         timings: Timings,
-        beats: impl Fn() -> BoxStream<'static, Beat> + Send + Sync + 'static,
+        beats: impl Fn() -> BoxStream<'static, Heartbeat> + Send + Sync + 'static,
     ) -> Self {
         Self { name: name.to_owned(), timings, beats: Box::new(beats), state: Mutex::default() }
     }
@@ -57,7 +57,7 @@ impl Leader {
     }
 }
 
-impl Surroundings for Leader {
+impl LeaderEnv for Leader {
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
         tokio::time::sleep(span).boxed()
     }
@@ -72,7 +72,7 @@ impl Surroundings for Leader {
 
     fn prepare(&self, driver: Driver, now: Now) -> Driver {
         self.state().beginnings += 1;
-        driver.judging(Health::new(self.timings, &self.name, now.monotonic), now)
+        driver.judging(NodeHealth::new(self.timings, &self.name, now.monotonic), now)
     }
 
     fn told(&self) -> BoxStream<'static, Input> {

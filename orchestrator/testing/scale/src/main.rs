@@ -25,7 +25,7 @@ use tracing_subscriber::EnvFilter;
 
 use cluster::{Cluster, Size};
 use report::Report;
-use scenario::{Story, Teller};
+use scenario::{Scenario, ScenarioRunner};
 
 /// Measures what a big cluster costs the control plane.
 #[derive(Debug, Parser)]
@@ -41,7 +41,7 @@ struct Options {
     members: Vec<u8>,
     /// What happens, in this order. If nothing is said: all of it, but `fill` only to the largest cluster.
     #[arg(long, value_enum, value_delimiter = ',')]
-    stories: Vec<Story>,
+    stories: Vec<Scenario>,
     /// Pods of the story `pods`.
     #[arg(long)]
     pods: Option<usize>,
@@ -125,8 +125,9 @@ fn run(options: &Options) -> anyhow::Result<()> {
 fn tell(options: &Options, size: Size, report: &mut Report) -> anyhow::Result<()> {
     let cluster = Cluster::start(size, &options.folder, options.deadline)?;
     let (pods, idle) = (options.pods, options.idle);
-    let (mut teller, mut doubted) = (Teller { cluster, pods, idle, rest: Default::default() }, 0);
-    for story in Story::FIRST.into_iter().chain(stories(options, size)) {
+    let (mut teller, mut doubted) =
+        (ScenarioRunner { cluster, pods, idle, rest: Default::default() }, 0);
+    for story in Scenario::FIRST.into_iter().chain(stories(options, size)) {
         if let Some(mut figures) = teller.tell(story).with_context(|| story.name())? {
             if size.factor > 1 {
                 figures.notes.push(format!("timings × {}", size.factor));
@@ -140,12 +141,13 @@ fn tell(options: &Options, size: Size, report: &mut Report) -> anyhow::Result<()
     Ok(())
 }
 
-fn stories(options: &Options, size: Size) -> Vec<Story> {
+fn stories(options: &Options, size: Size) -> Vec<Scenario> {
     let is_largest = options.nodes.iter().max() == Some(&size.nodes);
-    let all = Story::value_variants().iter().filter(|story| is_largest || **story != Story::Fill);
+    let all =
+        Scenario::value_variants().iter().filter(|story| is_largest || **story != Scenario::Fill);
     let asked =
         if options.stories.is_empty() { all.copied().collect() } else { options.stories.clone() };
-    asked.into_iter().filter(|story| !Story::FIRST.contains(story)).collect()
+    asked.into_iter().filter(|story| !Scenario::FIRST.contains(story)).collect()
 }
 
 #[cfg(test)]

@@ -2,16 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use podium_scale::usage::Processor;
+use podium_scale::usage::CpuTime;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cluster, Sight, Spent};
-use crate::member::{Latency, Order};
+use crate::cluster::{Cluster, ClusterSnapshot, CpuUsage};
+use crate::member::{Latency, MemberCommand};
 
 /// One row of the tables. Processor time and writes are for each of the things that the row counts.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Figures {
+pub(crate) struct Measurement {
     pub(crate) members: usize,
     pub(crate) nodes: usize,
     /// Which rows of different runs are the same.
@@ -23,9 +23,9 @@ pub(crate) struct Figures {
     /// Until all pods were bound.
     pub(crate) bound_per_second: Option<f64>,
     /// Of all members.
-    pub(crate) processor: Processor,
+    pub(crate) processor: CpuTime,
     /// The same, less what they take of as much time at rest.
-    pub(crate) beyond_rest: Processor,
+    pub(crate) beyond_rest: CpuTime,
     /// Of the member that has spent most.
     pub(crate) busiest_milliseconds: f64,
     pub(crate) hollow_milliseconds: f64,
@@ -44,25 +44,25 @@ pub(crate) struct Figures {
 pub(crate) struct Stopwatch<'a> {
     cluster: &'a Cluster,
     /// How it was at the beginning.
-    pub(crate) before: Sight,
-    spent: Spent,
+    pub(crate) before: ClusterSnapshot,
+    spent: CpuUsage,
     begun: Instant,
     is_probed: bool,
     /// What is known so far.
-    pub(crate) figures: Figures,
+    pub(crate) figures: Measurement,
 }
 
 impl<'a> Stopwatch<'a> {
     pub(crate) fn start(cluster: &'a Cluster) -> anyhow::Result<Self> {
         let (before, spent) = (cluster.look(&[])?, cluster.spent()?);
-        let (begun, figures) = (Instant::now(), Figures::default());
+        let (begun, figures) = (Instant::now(), Measurement::default());
         Ok(Self { cluster, before, spent, begun, is_probed: false, figures })
     }
 
     /// Others make small writes until it is done.
     pub(crate) fn probed(cluster: &'a Cluster) -> anyhow::Result<Self> {
         let watch = Self { is_probed: true, ..Self::start(cluster)? };
-        cluster.ask::<()>(&Order::Probe)?;
+        cluster.ask::<()>(&MemberCommand::Probe)?;
         Ok(watch)
     }
 
@@ -74,7 +74,7 @@ impl<'a> Stopwatch<'a> {
     pub(crate) fn await_pods(
         &mut self,
         pods: usize,
-        mut meanwhile: impl FnMut(&Sight, Duration) -> anyhow::Result<()>,
+        mut meanwhile: impl FnMut(&ClusterSnapshot, Duration) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let (before, begun) = (&self.before.nodes, self.begun);
         let rate = &mut self.figures.bound_per_second;
@@ -92,7 +92,7 @@ impl<'a> Stopwatch<'a> {
     pub(crate) fn done(&mut self) -> anyhow::Result<()> {
         self.figures.wall_seconds = self.elapsed().as_secs_f64();
         if std::mem::take(&mut self.is_probed) {
-            self.figures.latency = Some(self.cluster.ask(&Order::EndProbe)?);
+            self.figures.latency = Some(self.cluster.ask(&MemberCommand::EndProbe)?);
         }
         Ok(())
     }
@@ -102,13 +102,13 @@ impl<'a> Stopwatch<'a> {
         self,
         title: String,
         things: f64,
-        rest: Processor,
-    ) -> anyhow::Result<Figures> {
+        rest: CpuTime,
+    ) -> anyhow::Result<Measurement> {
         let (cluster, mut figures) = (self.cluster, self.figures);
         let (spent, seconds) = (cluster.spent()?, self.begun.elapsed().as_secs_f64());
         let after = cluster.look(&[])?;
         let each = spent.members.iter().zip(&self.spent.members).map(|(now, then)| *now - *then);
-        let all = each.clone().fold(Processor::default(), |all, one| all + one);
+        let all = each.clone().fold(CpuTime::default(), |all, one| all + one);
         let probes = figures.latency.map_or(0, |latency| latency.count as u64);
         let writes = (after.revision() - self.before.revision()).saturating_sub(probes);
         let again =
@@ -121,13 +121,13 @@ impl<'a> Stopwatch<'a> {
             0 => {}
             feeds => figures.notes.push(format!("{feeds} feeds began anew")),
         }
-        Ok(Figures {
+        Ok(Measurement {
             members: cluster.size.members,
             nodes: cluster.size.nodes,
             title,
             processor: all.times(1.0 / things),
             beyond_rest: (all - rest.times(seconds)).times(1.0 / things),
-            busiest_milliseconds: each.map(Processor::total).fold(0.0, f64::max) / things,
+            busiest_milliseconds: each.map(CpuTime::total).fold(0.0, f64::max) / things,
             hollow_milliseconds: (spent.hollow - self.spent.hollow) / things,
             writes: writes as f64 / things,
             resident_mib: cluster.resident_mib()?,

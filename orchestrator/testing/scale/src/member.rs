@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, anyhow};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use podium_api::client::{Enrolment, EnrolmentError, SharedClient, Voter};
-use podium_controllers::health::Timings;
+use podium_api::client::{EnrolmentError, JoinRequest, LocalClient, SharedClient};
+use podium_controllers::endpoint_draining::is_dead;
+use podium_controllers::node_health::Timings;
 use podium_controllers::node_lifecycle::condition;
-use podium_controllers::withdrawal::is_dead;
 use podium_scale::client::Client;
 use podium_scale::control_plane::{ControlPlane, STORE_THREADS};
 use podium_scale::hollow::{self, Pod, Stage};
@@ -25,8 +25,8 @@ use podium_store::{MemberId, StoreHandle};
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step};
-use podium_uplink::follow::{Follower, objects};
-use podium_uplink::worker::wire::Ask;
+use podium_uplink::informer::{Informer, objects};
+use podium_uplink::worker::wire::WorkerRequest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -40,9 +40,9 @@ pub(crate) const ROLE: &str = "member";
 /// Machines that enrol at the same time.
 const ENROLLING: usize = 64;
 
-/// Its first order; the answer is its [`Whereabouts`].
+/// Its first order; the answer is its [`MemberAddresses`].
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Begin {
+pub(crate) struct MemberConfig {
     pub(crate) index: usize,
     pub(crate) factor: u32,
     pub(crate) folder: PathBuf,
@@ -50,7 +50,7 @@ pub(crate) struct Begin {
 
 /// How a member is reached.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Whereabouts {
+pub(crate) struct MemberAddresses {
     pub(crate) key: Vec<u8>,
     /// By the other members' stores.
     pub(crate) store: SocketAddr,
@@ -60,22 +60,22 @@ pub(crate) struct Whereabouts {
 
 /// What it is told to do.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Order {
+pub(crate) enum MemberCommand {
     /// These are all members, in the order of their numbers.
-    Meet(Vec<Whereabouts>),
+    Meet(Vec<MemberAddresses>),
     /// Make the store of them, and give them their Machines and Nodes.
-    Found(Vec<Whereabouts>),
+    Found(Vec<MemberAddresses>),
     /// Give the hollow nodes of these keys theirs.
     Enrol(Vec<Vec<u8>>),
     /// Run the controllers.
     Lead,
     /// Make calls as the administrator, so many at once.
-    Call(Vec<Ask>, usize),
+    Call(Vec<WorkerRequest>, usize),
     /// Begin to create ConfigMaps.
     Probe,
     /// Create no more; the answer is their [`Latency`].
     EndProbe,
-    /// The answer is a [`Look`], where so many hollow nodes live.
+    /// The answer is a [`MemberReport`], where so many hollow nodes live.
     Look(usize),
     /// How many keys begin so, and the revision of the newest.
     Keys(String),
@@ -85,7 +85,7 @@ pub(crate) enum Order {
 
 /// How a member is.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Look {
+pub(crate) struct MemberReport {
     pub(crate) leadership: Leadership,
     pub(crate) revision: u64,
     /// How many machines it knows.
@@ -126,7 +126,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
 }
 
 impl Member {
-    fn begin(Begin { index, factor, folder }: Begin) -> anyhow::Result<(Self, Value)> {
+    fn begin(
+        MemberConfig { index, factor, folder }: MemberConfig,
+    ) -> anyhow::Result<(Self, Value)> {
         let store = usage::runtime(usage::STORE, STORE_THREADS)?;
         let timings = Timings::default().scaled(factor);
         let mut ports = Ports::open(index, factor, &store)?;
@@ -142,34 +144,35 @@ impl Member {
         Ok((member, whereabouts))
     }
 
-    fn carry_out(&mut self, order: Order) -> anyhow::Result<Value> {
+    fn carry_out(&mut self, order: MemberCommand) -> anyhow::Result<Value> {
         let admin = Client::admin(&self.plane.pipeline);
         match order {
-            Order::Meet(members) => self.ports.meet(&members),
-            Order::Found(members) => self.found(members)?,
-            Order::Enrol(keys) => self.enrol(keys, false)?,
-            Order::Lead => self.plane.lead(Arc::clone(&self.leader)),
-            Order::Call(calls, at_once) => {
-                let steps: Result<Vec<Step>, String> = calls.into_iter().map(Ask::step).collect();
+            MemberCommand::Meet(members) => self.ports.meet(&members),
+            MemberCommand::Found(members) => self.found(members)?,
+            MemberCommand::Enrol(keys) => self.enrol(keys, false)?,
+            MemberCommand::Lead => self.plane.lead(Arc::clone(&self.leader)),
+            MemberCommand::Call(calls, at_once) => {
+                let steps: Result<Vec<Step>, String> =
+                    calls.into_iter().map(WorkerRequest::step).collect();
                 let steps = stream::iter(steps.map_err(|why| anyhow!(why))?).map(Ok);
                 let call = move |step| admin.clone().insist(step);
                 self.as_users(steps.try_for_each_concurrent(at_once, call))??;
             }
-            Order::Probe => {
+            MemberCommand::Probe => {
                 let _there = self.users.enter();
                 self.probe = Some(Probe::start(&admin));
             }
-            Order::EndProbe => {
+            MemberCommand::EndProbe => {
                 let probe = self.probe.take().context("no probe runs")?;
                 return Ok(json!(self.as_users(probe.stop())??));
             }
-            Order::Look(living) => return Ok(json!(self.look(living))),
-            Order::Keys(prefix) => {
+            MemberCommand::Look(living) => return Ok(json!(self.look(living))),
+            MemberCommand::Keys(prefix) => {
                 let view = self.plane.store.local();
                 let newest = view.range(&prefix).map(|record| record.mod_revision.0).max();
                 return Ok(json!((view.range(&prefix).count(), newest.unwrap_or_default())));
             }
-            Order::Pod(prefix) => {
+            MemberCommand::Pod(prefix) => {
                 let view = self.plane.store.local();
                 let running = view.range(&prefix).find_map(|record| {
                     let pod = Pod::read(&record.value).filter(|pod| pod.stage == Stage::Running)?;
@@ -189,7 +192,7 @@ impl Member {
         Ok(self.users.block_on(self.users.spawn(work))?)
     }
 
-    fn found(&self, members: Vec<Whereabouts>) -> anyhow::Result<()> {
+    fn found(&self, members: Vec<MemberAddresses>) -> anyhow::Result<()> {
         let keys: Vec<Vec<u8>> = members.into_iter().map(|member| member.key).collect();
         let member = |(index, public_key)| podium_store::Member { id: id(index), public_key };
         let members = keys.iter().cloned().enumerate().map(member).collect();
@@ -204,10 +207,10 @@ impl Member {
         self.as_users(machines.try_for_each_concurrent(ENROLLING, enrol))?
     }
 
-    fn look(&self, living: usize) -> Look {
+    fn look(&self, living: usize) -> MemberReport {
         let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
         let first_dead = hollow::name(living);
-        Look {
+        MemberReport {
             leadership: self.leader.leadership(),
             revision: self.plane.store.local().revision().0,
             machines: self.ports.machines(),
@@ -225,14 +228,14 @@ async fn enrol(
     voter: bool,
 ) -> anyhow::Result<()> {
     let name = if voter { name(index) } else { hollow::name(index) };
-    let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), &name));
-    let enrolment = Enrolment { name, key, voter, may_vote: voter, in_cloud: false };
+    let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), &name));
+    let enrolment = JoinRequest { name, key, voter, may_vote: voter, in_cloud: false };
     loop {
         match enrolment.attempt(&client).await {
             Err(EnrolmentError::Refused(refusal))
                 if refusal.may_pass() || refusal.is("Conflict") =>
             {
-                tokio::time::sleep(podium_api::share::RETRY).await;
+                tokio::time::sleep(podium_api::node_watch::RETRY).await;
             }
             Err(error) => return Err(error).context(format!("enrol {}", enrolment.name)),
             Ok(_) => break,
@@ -249,7 +252,7 @@ async fn enrol(
 }
 
 async fn suspect(store: Arc<dyn StoreHandle>, suspects: Suspects) {
-    let mut nodes = Follower::new(store, ObjectKey::prefix(&resources::NODES, None));
+    let mut nodes = Informer::new(store, ObjectKey::prefix(&resources::NODES, None));
     loop {
         for ((_, name), node) in objects::<Node>(&nodes.next().await) {
             if let Some(node) = node.filter(|node| condition::is(node, "Ready", "Unknown")) {

@@ -8,8 +8,8 @@ mod node;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use podium_controllers::health::Timings;
-use podium_peer::{NodeKey, Pace};
+use podium_controllers::node_health::Timings;
+use podium_peer::{NodeKey, PeerTimeouts};
 use podium_scale::usage;
 use podium_uplink::heartbeat::beats_apart;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
-use crate::member::Whereabouts;
+use crate::member::MemberAddresses;
 use node::Node;
 
 /// The argument that makes the program one.
@@ -30,21 +30,21 @@ const DIALLING: usize = 256;
 
 /// Its first order; the answer is the nodes' public keys.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Begin {
+pub(crate) struct NodesConfig {
     /// Their numbers.
     pub(crate) nodes: std::ops::Range<usize>,
     /// Of the whole cluster.
     pub(crate) machines: usize,
     pub(crate) factor: u32,
-    pub(crate) voters: Vec<Whereabouts>,
+    pub(crate) voters: Vec<MemberAddresses>,
 }
 
 /// What it is told to do.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Order {
+pub(crate) enum NodesCommand {
     /// All come to life at once.
     Live,
-    /// The answer is a [`Tally`], which tells of these Deployments.
+    /// The answer is a [`PodCounts`], which tells of these Deployments.
     Look(Vec<String>),
     /// Those from this number on say and do nothing any more. The answer is how many pods ran on them, by their Deployments.
     Die(usize),
@@ -52,7 +52,7 @@ pub(crate) enum Order {
 
 /// What the nodes have seen since they began.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Tally {
+pub(crate) struct PodCounts {
     /// Pods that were bound to them, those that are gone too.
     pub(crate) bound: usize,
     /// Pods that they were told run, likewise.
@@ -70,24 +70,24 @@ pub(crate) struct Tally {
 }
 
 /// What the nodes of a process have in common.
-struct Site {
-    voters: Vec<Whereabouts>,
+struct SharedContext {
+    voters: Vec<MemberAddresses>,
     timings: Timings,
-    pace: Pace,
+    pace: PeerTimeouts,
     beats_apart: u32,
     dialling: Semaphore,
-    seen: Mutex<Seen>,
+    seen: Mutex<ObservedPods>,
 }
 
 #[derive(Default)]
-struct Seen {
-    tally: Tally,
+struct ObservedPods {
+    tally: PodCounts,
     /// By the names of Deployments.
     running: HashMap<String, usize>,
 }
 
 struct Nodes {
-    site: Arc<Site>,
+    site: Arc<SharedContext>,
     /// Each with what it is doing.
     living: Vec<(Arc<Node>, Vec<AbortHandle>)>,
     runtime: Runtime,
@@ -98,18 +98,20 @@ pub(crate) fn run() -> anyhow::Result<()> {
     crate::process::obey(Nodes::begin, Nodes::carry_out)
 }
 
-impl Site {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+impl SharedContext {
+    fn seen(&self) -> MutexGuard<'_, ObservedPods> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Nodes {
-    fn begin(Begin { nodes, machines, factor, voters }: Begin) -> anyhow::Result<(Self, Value)> {
-        let site = Arc::new(Site {
+    fn begin(
+        NodesConfig { nodes, machines, factor, voters }: NodesConfig,
+    ) -> anyhow::Result<(Self, Value)> {
+        let site = Arc::new(SharedContext {
             voters,
             timings: Timings::default().scaled(factor),
-            pace: Pace::default().slower(factor),
+            pace: PeerTimeouts::default().slower(factor),
             beats_apart: beats_apart(machines),
             dialling: Semaphore::new(DIALLING),
             seen: Mutex::default(),
@@ -123,23 +125,23 @@ impl Nodes {
         Ok((Self { site, living, runtime: usage::runtime(usage::NODES, 1)? }, json!(keys)))
     }
 
-    fn carry_out(&mut self, order: Order) -> anyhow::Result<Value> {
+    fn carry_out(&mut self, order: NodesCommand) -> anyhow::Result<Value> {
         Ok(match order {
-            Order::Live => {
+            NodesCommand::Live => {
                 let _there = self.runtime.enter();
                 for (node, tasks) in &mut self.living {
                     *tasks = node.live();
                 }
                 Value::Null
             }
-            Order::Look(deployments) => {
+            NodesCommand::Look(deployments) => {
                 let revision = self.living.iter().map(|(node, _)| node.revision()).min();
                 let seen = self.site.seen();
                 let running = |name| seen.running.get(name).copied().unwrap_or_default();
                 let running_of = deployments.iter().map(running).collect();
-                json!(Tally { running_of, revision, ..seen.tally.clone() })
+                json!(PodCounts { running_of, revision, ..seen.tally.clone() })
             }
-            Order::Die(first) => {
+            NodesCommand::Die(first) => {
                 let mut pods: HashMap<String, usize> = HashMap::new();
                 for (node, tasks) in self.living.extract_if(.., |(node, _)| node.index >= first) {
                     tasks.iter().for_each(AbortHandle::abort);

@@ -9,26 +9,28 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use podium_scale::usage::PARTS;
 
-use crate::measure::Figures;
-use crate::scenario::Story;
+use crate::measure::Measurement;
+use crate::scenario::Scenario;
 use plot::Plot;
 
 const DATA: &str = "figures.json";
 const TABLES: &str = "figures.md";
 
 /// The file of a plot, what it shows, of which story, and how that is found in a row.
-type Plotted = (&'static str, &'static str, Story, fn(&Figures) -> Option<f64>);
+type PlotSpec = (&'static str, &'static str, Scenario, fn(&Measurement) -> Option<f64>);
 
-const PLOTS: [Plotted; 5] = [
-    ("pod", "A pod until it runs: ms of processor", Story::Pods, |it| Some(it.beyond_rest.total())),
-    ("binding", "Pods bound a second", Story::Pods, |it| it.bound_per_second),
-    ("endpoint", "An endpoint is told to all: ms of processor", Story::Endpoint, |it| {
+const PLOTS: [PlotSpec; 5] = [
+    ("pod", "A pod until it runs: ms of processor", Scenario::Pods, |it| {
         Some(it.beyond_rest.total())
     }),
-    ("idle", "Idle, with heartbeats: % of a core of the busiest member", Story::Idle, |it| {
+    ("binding", "Pods bound a second", Scenario::Pods, |it| it.bound_per_second),
+    ("endpoint", "An endpoint is told to all: ms of processor", Scenario::Endpoint, |it| {
+        Some(it.beyond_rest.total())
+    }),
+    ("idle", "Idle, with heartbeats: % of a core of the busiest member", Scenario::Idle, |it| {
         Some(it.busiest_milliseconds)
     }),
-    ("memory", "Memory in the end: MiB of the largest member", Story::Idle, |it| {
+    ("memory", "Memory in the end: MiB of the largest member", Scenario::Idle, |it| {
         Some(it.resident_mib[0] as f64)
     }),
 ];
@@ -36,7 +38,7 @@ const PLOTS: [Plotted; 5] = [
 /// All rows so far.
 pub(crate) struct Report {
     folder: PathBuf,
-    rows: Vec<Figures>,
+    rows: Vec<Measurement>,
 }
 
 impl Report {
@@ -54,8 +56,8 @@ impl Report {
     }
 
     /// In the place of the same story of a cluster as large. All files are written anew.
-    pub(crate) fn add(&mut self, row: Figures) -> anyhow::Result<()> {
-        let is_same = |it: &&mut Figures| size(it) == size(&row) && it.story == row.story;
+    pub(crate) fn add(&mut self, row: Measurement) -> anyhow::Result<()> {
+        let is_same = |it: &&mut Measurement| size(it) == size(&row) && it.story == row.story;
         match self.rows.iter_mut().find(is_same) {
             Some(same) => *same = row,
             None => self.rows.push(row),
@@ -106,7 +108,7 @@ fn table(title: &str, columns: &[&str]) -> String {
 }
 
 /// What is printed when a story has been told.
-pub(crate) fn progress(row: &Figures) -> String {
+pub(crate) fn progress(row: &Measurement) -> String {
     if is_idle(row) {
         format!("percent of a core, as in the last table: {}", idle_line(row))
     } else {
@@ -114,7 +116,7 @@ pub(crate) fn progress(row: &Figures) -> String {
     }
 }
 
-fn line(row: &Figures) -> String {
+fn line(row: &Measurement) -> String {
     let milliseconds = |span: std::time::Duration| number(span.as_secs_f64() * 1e3);
     let latency =
         row.latency.map(|it| format!("{}, {}", milliseconds(it.p50), milliseconds(it.p99)));
@@ -134,7 +136,7 @@ fn line(row: &Figures) -> String {
     format!("| {} |", cells.join(" | "))
 }
 
-fn idle_line(row: &Figures) -> String {
+fn idle_line(row: &Measurement) -> String {
     let cells = [
         format!("{} nodes, {}: {}", row.nodes, members(row.members), row.title),
         format!("**{}**", number(row.processor.total())),
@@ -147,11 +149,11 @@ fn idle_line(row: &Figures) -> String {
     format!("| {} |", cells.join(" | "))
 }
 
-fn is_idle(row: &Figures) -> bool {
-    [Story::Rest, Story::Idle].iter().any(|story| story.name() == row.story)
+fn is_idle(row: &Measurement) -> bool {
+    [Scenario::Rest, Scenario::Idle].iter().any(|story| story.name() == row.story)
 }
 
-fn size(row: &Figures) -> (usize, usize) {
+fn size(row: &Measurement) -> (usize, usize) {
     (row.members, row.nodes)
 }
 
@@ -173,18 +175,18 @@ mod tests {
     fn runs_add_up_to_tables_whose_rows_fit_their_heads() {
         let folder = tempfile::tempdir().expect("a folder");
         let told = [
-            (100, Story::Pods, 1.0),
-            (100, Story::Idle, 1.0),
-            (10, Story::Pods, 1.0),
-            (100, Story::Pods, 7.0),
+            (100, Scenario::Pods, 1.0),
+            (100, Scenario::Idle, 1.0),
+            (10, Scenario::Pods, 1.0),
+            (100, Scenario::Pods, 7.0),
         ];
         for (nodes, story, wall_seconds) in told {
-            let row = Figures {
+            let row = Measurement {
                 members: 1,
                 nodes,
                 story: story.name(),
                 wall_seconds,
-                ..Figures::default()
+                ..Measurement::default()
             };
             Report::open(folder.path()).expect("opened").add(row).expect("added");
         }

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::ValueEnum;
-use podium_scale::usage::Processor;
+use podium_scale::usage::CpuTime;
 use podium_scale::workload::{self, NAMESPACE, deploy};
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, Propagation, Step};
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::measure::{Figures, Stopwatch};
-use crate::member::Order;
+use crate::measure::{Measurement, Stopwatch};
+use crate::member::MemberCommand;
 
 /// The first Deployment.
 const WEB: &str = "web";
@@ -35,7 +35,7 @@ const FIRST_REST: Duration = Duration::from_secs(4);
 
 /// What can happen. The first four always do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Story {
+pub(crate) enum Scenario {
     /// The nodes get their Machines and Nodes.
     #[value(hide = true)]
     Enrol,
@@ -73,17 +73,17 @@ pub(crate) enum Story {
 }
 
 /// What stories happen to.
-pub(crate) struct Teller {
+pub(crate) struct ScenarioRunner {
     pub(crate) cluster: Cluster,
     /// Of the first Deployment, if it is not to have the usual number.
     pub(crate) pods: Option<usize>,
     /// How long the idle cluster is looked at.
     pub(crate) idle: Duration,
     /// What the members take of a second in which nothing happens, once that is known.
-    pub(crate) rest: Processor,
+    pub(crate) rest: CpuTime,
 }
 
-impl Story {
+impl Scenario {
     pub(crate) const FIRST: [Self; 4] = [Self::Enrol, Self::Connect, Self::Lead, Self::Rest];
 
     /// As on the command line.
@@ -92,49 +92,49 @@ impl Story {
     }
 }
 
-impl Teller {
+impl ScenarioRunner {
     /// Nothing if there is nothing to tell.
-    pub(crate) fn tell(&mut self, story: Story) -> anyhow::Result<Option<Figures>> {
+    pub(crate) fn tell(&mut self, story: Scenario) -> anyhow::Result<Option<Measurement>> {
         let (nodes, living) = (self.cluster.size.nodes, self.cluster.living);
         let figures = match story {
-            Story::Enrol => self.enrol(),
-            Story::Connect => self.connect(),
-            Story::Lead => self.lead(),
-            Story::Rest => self.rest(FIRST_REST),
-            Story::Pods => {
+            Scenario::Enrol => self.enrol(),
+            Scenario::Connect => self.connect(),
+            Scenario::Lead => self.lead(),
+            Scenario::Rest => self.rest(FIRST_REST),
+            Scenario::Pods => {
                 let pods = self.pods.unwrap_or((10 * nodes).min(30_000));
                 self.start(format!("a Deployment of {pods} pods"), pods, vec![plain(WEB, pods)])
             }
-            Story::Death => self.death(),
-            Story::Spread => {
+            Scenario::Death => self.death(),
+            Scenario::Spread => {
                 let step = deploy(SPREAD, living, &workload::spread(SPREAD));
                 self.start(format!("{living} pods with required spread"), living, vec![step])
             }
-            Story::Apart => {
+            Scenario::Apart => {
                 let step = deploy(APART, living, &workload::apart(APART));
                 self.start(format!("{living} pods with anti-affinity"), living, vec![step])
             }
-            Story::Deployments => self.deployments("app", nodes.min(2000), 10),
-            Story::Services => self.services(),
-            Story::Endpoint => self.endpoint(),
-            Story::Overload => self.overload(),
-            Story::Fill => {
+            Scenario::Deployments => self.deployments("app", nodes.min(2000), 10),
+            Scenario::Services => self.services(),
+            Scenario::Endpoint => self.endpoint(),
+            Scenario::Overload => self.overload(),
+            Scenario::Fill => {
                 let (pods, _) = self.keys(resources::PODS, None, "")?;
                 match (PODS_EACH * nodes).saturating_sub(pods).div_ceil(1000) {
                     0 => return Ok(None),
                     count => self.deployments("fill", count, 1000),
                 }
             }
-            Story::Idle => self.rest(self.idle),
-            Story::Rack => self.rack(),
+            Scenario::Idle => self.rest(self.idle),
+            Scenario::Rack => self.rack(),
         };
-        Ok(Some(Figures { story: story.name(), ..figures? }))
+        Ok(Some(Measurement { story: story.name(), ..figures? }))
     }
 
-    fn enrol(&self) -> anyhow::Result<Figures> {
+    fn enrol(&self) -> anyhow::Result<Measurement> {
         let (cluster, size) = (&self.cluster, self.cluster.size);
         let mut watch = Stopwatch::start(cluster)?;
-        cluster.ask::<()>(&Order::Enrol(cluster.keys.clone()))?;
+        cluster.ask::<()>(&MemberCommand::Enrol(cluster.keys.clone()))?;
         cluster.until("all members know all machines", |sight| {
             Ok(sight.members.iter().all(|look| look.machines == size.nodes + size.members))
         })?;
@@ -142,7 +142,7 @@ impl Teller {
         watch.stop("a node enrols".to_owned(), size.nodes as f64, self.rest)
     }
 
-    fn connect(&self) -> anyhow::Result<Figures> {
+    fn connect(&self) -> anyhow::Result<Measurement> {
         let (cluster, size) = (&self.cluster, self.cluster.size);
         let mut watch = Stopwatch::start(cluster)?;
         cluster.live()?;
@@ -154,7 +154,7 @@ impl Teller {
         watch.stop("a node connects, with all others".to_owned(), size.nodes as f64, self.rest)
     }
 
-    fn lead(&self) -> anyhow::Result<Figures> {
+    fn lead(&self) -> anyhow::Result<Measurement> {
         let mut watch = Stopwatch::start(&self.cluster)?;
         self.cluster.lead()?;
         self.cluster.settle()?;
@@ -164,25 +164,25 @@ impl Teller {
     }
 
     /// Milliseconds of each tenth of a second are percent of a core.
-    fn rest(&mut self, span: Duration) -> anyhow::Result<Figures> {
+    fn rest(&mut self, span: Duration) -> anyhow::Result<Measurement> {
         self.cluster.settle()?;
         let (pods, _) = self.keys(resources::PODS, None, "")?;
         let mut watch = Stopwatch::start(&self.cluster)?;
         std::thread::sleep(span);
         watch.done()?;
         let tenths = watch.elapsed().as_secs_f64() * 10.0;
-        let figures = watch.stop(format!("idle with {pods} pods"), tenths, Processor::default())?;
+        let figures = watch.stop(format!("idle with {pods} pods"), tenths, CpuTime::default())?;
         self.rest = figures.processor.times(10.0);
         Ok(figures)
     }
 
-    fn deployments(&self, name: &str, count: usize, each: usize) -> anyhow::Result<Figures> {
+    fn deployments(&self, name: &str, count: usize, each: usize) -> anyhow::Result<Measurement> {
         let steps = (0..count).map(|index| plain(&format!("{name}-{index}"), each)).collect();
         self.start(format!("{count} Deployments of {each} pods"), count * each, steps)
     }
 
     /// Makes calls that start so many pods.
-    fn start(&self, title: String, pods: usize, steps: Vec<Step>) -> anyhow::Result<Figures> {
+    fn start(&self, title: String, pods: usize, steps: Vec<Step>) -> anyhow::Result<Measurement> {
         let mut watch = Stopwatch::probed(&self.cluster)?;
         self.cluster.call(steps, AT_ONCE)?;
         watch.await_pods(pods, |_, _| Ok(()))?;
@@ -194,13 +194,13 @@ impl Teller {
         mut watch: Stopwatch<'_>,
         title: String,
         things: usize,
-    ) -> anyhow::Result<Figures> {
+    ) -> anyhow::Result<Measurement> {
         watch.done()?;
         self.cluster.settle()?;
         watch.stop(title, things as f64, self.rest)
     }
 
-    fn death(&self) -> anyhow::Result<Figures> {
+    fn death(&self) -> anyhow::Result<Measurement> {
         let (pods, _) = self.keys(resources::PODS, Some(NAMESPACE), WEB)?;
         let mut watch = Stopwatch::start(&self.cluster)?;
         for replaced in 1..=TIMES {
@@ -212,10 +212,10 @@ impl Teller {
         }
         let figures = self.finish(watch, format!("one pod of {pods} is replaced"), TIMES)?;
         let wall_seconds = figures.wall_seconds / TIMES as f64;
-        Ok(Figures { wall_seconds, bound_per_second: None, ..figures })
+        Ok(Measurement { wall_seconds, bound_per_second: None, ..figures })
     }
 
-    fn services(&self) -> anyhow::Result<Figures> {
+    fn services(&self) -> anyhow::Result<Measurement> {
         let count = self.cluster.size.nodes;
         let backends = [("steady", 1), (CHANGING, 10)];
         self.cluster.call(vec![workload::namespace(SHOP)], 1)?;
@@ -235,7 +235,7 @@ impl Teller {
         self.finish(watch, format!("one of {count} Services is made, and told to all"), count)
     }
 
-    fn endpoint(&self) -> anyhow::Result<Figures> {
+    fn endpoint(&self) -> anyhow::Result<Measurement> {
         let (services, _) = self.keys(resources::SERVICES, Some(SHOP), "")?;
         let newest = || anyhow::Ok(self.keys(resources::ENDPOINT_SLICES, Some(SHOP), CHANGING)?.1);
         let (key, _) = self.pod(SHOP, CHANGING)?;
@@ -255,10 +255,10 @@ impl Teller {
         self.note_bytes(&mut watch, TIMES)?;
         let title = format!("an endpoint of {services} Services changes, and is told to all");
         let figures = self.finish(watch, title, TIMES)?;
-        Ok(Figures { wall_seconds: figures.wall_seconds / TIMES as f64, ..figures })
+        Ok(Measurement { wall_seconds: figures.wall_seconds / TIMES as f64, ..figures })
     }
 
-    fn overload(&self) -> anyhow::Result<Figures> {
+    fn overload(&self) -> anyhow::Result<Measurement> {
         let each = (PODS_EACH * self.cluster.size.nodes).min(30_000) / BURSTS;
         let names: Vec<String> = (0..BURSTS).map(|index| format!("burst-{index}")).collect();
         let mut watch = Stopwatch::probed(&self.cluster)?;
@@ -282,7 +282,7 @@ impl Teller {
         self.finish(watch, title, each * BURSTS)
     }
 
-    fn rack(&mut self) -> anyhow::Result<Figures> {
+    fn rack(&mut self) -> anyhow::Result<Measurement> {
         let rack = (self.cluster.living / 10).clamp(1, 100);
         self.cluster.living -= rack;
         let dead = self.cluster.size.nodes - self.cluster.living;
@@ -318,13 +318,13 @@ impl Teller {
         namespace: Option<&str>,
         name: &str,
     ) -> anyhow::Result<(usize, u64)> {
-        self.cluster.ask(&Order::Keys(ObjectKey::prefix(&resource, namespace) + name))
+        self.cluster.ask(&MemberCommand::Keys(ObjectKey::prefix(&resource, namespace) + name))
     }
 
     /// A pod of a Deployment that runs, and its uid.
     fn pod(&self, namespace: &str, deployment: &str) -> anyhow::Result<(ObjectKey, String)> {
         let prefix = ObjectKey::prefix(&resources::PODS, Some(namespace)) + deployment;
-        let (name, uid): (String, String) = self.cluster.ask(&Order::Pod(prefix))?;
+        let (name, uid): (String, String) = self.cluster.ask(&MemberCommand::Pod(prefix))?;
         Ok((ObjectKey::new(resources::PODS, namespace, name), uid))
     }
 

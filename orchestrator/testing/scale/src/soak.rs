@@ -20,7 +20,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use tokio::time::{Instant, interval_at};
 
-use cluster::Rack;
+use cluster::MemberProcesses;
 use growth::Sample;
 use load::Load;
 pub(crate) use member::ROLE as MEMBER_ROLE;
@@ -71,7 +71,7 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
 }
 
 async fn soak(options: &Options, folder: PathBuf, samples: &mut Vec<Sample>) -> anyhow::Result<()> {
-    let mut rack = Rack::start(folder, options.seed).await?;
+    let mut rack = MemberProcesses::start(folder, options.seed).await?;
     let load = Arc::new(Load::new(rack.doors()));
     let mut clients = load.begin().await?;
     let (begun, span) = (Instant::now(), Duration::from_secs(60) * options.minutes);

@@ -21,9 +21,9 @@ pub const PARTS: [&str; 5] = [LEADER, STORE, FEEDS, NODES, USERS];
 
 /// Milliseconds of processor time, for each of [`PARTS`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Processor(pub [f64; PARTS.len()]);
+pub struct CpuTime(pub [f64; PARTS.len()]);
 
-impl Processor {
+impl CpuTime {
     /// What the process of this id has spent since it began.
     ///
     /// # Errors
@@ -58,7 +58,7 @@ impl Processor {
     }
 }
 
-impl Add for Processor {
+impl Add for CpuTime {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -67,7 +67,7 @@ impl Add for Processor {
 }
 
 /// No part is less than nothing.
-impl Sub for Processor {
+impl Sub for CpuTime {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
@@ -95,6 +95,6 @@ pub fn resident_mib(process: u32) -> anyhow::Result<[u64; 2]> {
 /// There are no threads to be had.
 pub fn runtime(part: &str, threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.global_queue_interval(podium_uplink::crowd::QUEUES_IN_TURN);
+    builder.global_queue_interval(podium_uplink::large_cluster::QUEUES_IN_TURN);
     builder.worker_threads(threads).thread_name(part).enable_all().build()
 }

@@ -17,16 +17,16 @@ use futures::executor::LocalPool;
 use futures::future::{BoxFuture, join_all, pending};
 use futures::task::LocalSpawnExt as _;
 use podium_api::Pipeline;
-use podium_api::authorization::{Attributes, Authorizer, ClusterRules, Decision, Subject};
+use podium_api::authorization::{Attributes, Authorizer, ClusterAuthorizer, Decision, Subject};
+use podium_api::host_traits::{Clock, IdSource};
 use podium_api::pipeline::Config;
-use podium_api::seams::{Clock, Ids};
 use podium_controllers::Settings;
-use podium_leader::{Leading, Surroundings};
+use podium_leader::{ControllerManager, LeaderEnv};
 use podium_scale::client::Client;
 use podium_scale::hollow::{self, Pod, Stage};
 use podium_scale::workload::deploy;
 use podium_store::{
-    EphemeralStore, Outcome, Revision, Standing, Status, StoreError, StoreHandle, Transaction,
+    EphemeralStore, LeaderState, Outcome, Revision, Status, StoreError, StoreHandle, Transaction,
     View, Watch,
 };
 use podium_types::kind::resources;
@@ -58,7 +58,7 @@ type Shared = Arc<Mutex<Counts>>;
 
 /// The API's rules. They are asked once for every call.
 struct CountingRules {
-    rules: ClusterRules,
+    rules: ClusterAuthorizer,
     counts: Shared,
 }
 
@@ -116,11 +116,11 @@ impl StoreHandle for CountingStore {
         self.store.status()
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> LeaderState {
         self.store.standing()
     }
 
-    fn standing_other_than(&self, seen: Standing) -> BoxFuture<'static, Standing> {
+    fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState> {
         self.store.standing_other_than(seen)
     }
 }
@@ -139,9 +139,9 @@ async fn next_turn() {
 
 /// Surroundings, clock and ids of a world in which no time passes: what needs any never happens.
 #[derive(Default)]
-struct Timeless(AtomicU64);
+struct FrozenTimeEnv(AtomicU64);
 
-impl Surroundings for Timeless {
+impl LeaderEnv for FrozenTimeEnv {
     fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
         pending().boxed()
     }
@@ -161,13 +161,13 @@ impl Surroundings for Timeless {
     fn at_rest(&self, _: bool) {}
 }
 
-impl Clock for Timeless {
+impl Clock for FrozenTimeEnv {
     fn now(&self) -> Now {
         Now { monotonic: Duration::from_secs(1), wall: "2026-01-01T00:00:00Z".parse().unwrap() }
     }
 }
 
-impl Ids for Timeless {
+impl IdSource for FrozenTimeEnv {
     fn random(&self) -> u128 {
         // Far apart, so that what is cut from them differs too.
         let count = u128::from(self.0.fetch_add(1, Ordering::Relaxed) + 1);
@@ -185,7 +185,7 @@ impl Cluster {
     /// With its nodes, and at rest.
     fn new() -> Self {
         let counts = Shared::default();
-        let timeless = Arc::new(Timeless::default());
+        let timeless = Arc::new(FrozenTimeEnv::default());
         let store = EphemeralStore::default();
         let store: Arc<dyn StoreHandle> =
             Arc::new(CountingStore { store, counts: Arc::clone(&counts) });
@@ -196,10 +196,10 @@ impl Cluster {
             Config::default(),
         )
         .with_authorizer(Arc::new(CountingRules {
-            rules: ClusterRules::default(),
+            rules: ClusterAuthorizer::default(),
             counts: Arc::clone(&counts),
         }));
-        let leading = Leading {
+        let leading = ControllerManager {
             store,
             pipeline: pipeline.clone(),
             settings: Settings::default(),

@@ -17,13 +17,13 @@ use futures::StreamExt;
 use futures::channel::mpsc;
 use futures::future::{Either, select};
 use podium_pod_lifecycle::resources::Resources;
-use podium_pod_lifecycle::{Answer, Dispatch, NodeCommand, NodePods, PodCommand, Settings};
+use podium_pod_lifecycle::{CommandResult, Dispatch, NodeCommand, NodePods, PodCommand, Settings};
 use podium_store::{Record, StoreHandle, Watch, WatchError, WatchEvent};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey};
 
-use crate::access::Access;
+use crate::api_client::ApiClient;
 use crate::cluster::SimStore;
 use crate::executor;
 use crate::runtime::Sleep;
@@ -36,22 +36,22 @@ const IDLE: Duration = Duration::from_secs(3_600);
 pub(crate) struct Agent {
     name: String,
     host: Host,
-    access: Access,
+    access: ApiClient,
     node: NodePods,
-    answers: mpsc::UnboundedSender<(String, Answer)>,
+    answers: mpsc::UnboundedSender<(String, CommandResult)>,
     reports: report::Reports,
     /// The pods for which a serial command is under way.
     building: BTreeSet<String>,
 }
 
-enum Happening {
+enum AgentEvent {
     Watched(Result<Arc<WatchEvent>, WatchError>),
-    Answered(String, Answer),
+    Answered(String, CommandResult),
     Woken,
 }
 
 /// Runs the agent of the node `name` for as long as its life lasts.
-pub(crate) async fn run(name: String, host: Host, store: SimStore, access: Access) {
+pub(crate) async fn run(name: String, host: Host, store: SimStore, access: ApiClient) {
     let settings = Settings::shipped(host.addresses());
     let node = NodePods::new(settings, Resources::from(&host.allocatable()));
     let (answers, mut receiver) = mpsc::unbounded();
@@ -62,17 +62,17 @@ pub(crate) async fn run(name: String, host: Host, store: SimStore, access: Acces
         let Ok(mut watch) = agent.list(&store).await else { return };
         loop {
             match agent.next(&mut watch, &mut receiver).await {
-                Happening::Watched(Ok(event)) => agent.watched(&event),
-                Happening::Watched(Err(WatchError::TooOld)) => break,
-                Happening::Watched(Err(WatchError::Closed)) => return,
-                Happening::Answered(uid, answer) => {
-                    if matches!(answer, Answer::Done(Dispatch::Serial)) {
+                AgentEvent::Watched(Ok(event)) => agent.watched(&event),
+                AgentEvent::Watched(Err(WatchError::TooOld)) => break,
+                AgentEvent::Watched(Err(WatchError::Closed)) => return,
+                AgentEvent::Answered(uid, answer) => {
+                    if matches!(answer, CommandResult::Done(Dispatch::Serial)) {
                         agent.building.remove(&uid);
                     }
 
                     agent.decide(|node, now, out| node.hear(now, &uid, answer, out));
                 }
-                Happening::Woken => agent.decide(NodePods::tick),
+                AgentEvent::Woken => agent.decide(NodePods::tick),
             }
         }
     }
@@ -87,18 +87,18 @@ impl Agent {
     async fn next(
         &self,
         watch: &mut Watch,
-        answers: &mut mpsc::UnboundedReceiver<(String, Answer)>,
-    ) -> Happening {
+        answers: &mut mpsc::UnboundedReceiver<(String, CommandResult)>,
+    ) -> AgentEvent {
         let wake = self.node.next_wake();
         let wait = wake.map_or(IDLE, |at| at.saturating_sub(self.access.now().monotonic));
         let watched = std::pin::pin!(watch.next());
         let timed = std::pin::pin!(Sleep::after(wait));
         match select(watched, select(answers.next(), timed)).await {
-            Either::Left((event, _)) => Happening::Watched(event),
+            Either::Left((event, _)) => AgentEvent::Watched(event),
             Either::Right((Either::Left((Some((uid, answer)), _)), _)) => {
-                Happening::Answered(uid, answer)
+                AgentEvent::Answered(uid, answer)
             }
-            Either::Right((Either::Left((None, _)) | Either::Right(_), _)) => Happening::Woken,
+            Either::Right((Either::Left((None, _)) | Either::Right(_), _)) => AgentEvent::Woken,
         }
     }
 

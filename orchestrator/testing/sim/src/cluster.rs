@@ -15,18 +15,18 @@ use std::time::Duration;
 use podium_api::registry::Registry;
 use podium_store::{LogLimits, Member, MemberId, Revision, Status, Store, StoreHandle, View, era};
 
-use crate::agent::host::{Host, Running};
+use crate::agent::host::{Host, RunningPods};
+use crate::bootstrap::{self, BootstrapChecker, Discovery};
+use crate::consistency::{ConsistencyChecker, KeyChange, Violation};
 use crate::disk::SimDisk;
-use crate::executor::{self, Life, NodeClock};
+use crate::executor::{self, Incarnation, NodeClock};
 use crate::fault::{Coverage, Fault};
-use crate::follow::Followers;
-use crate::forming::{self, Census, Meeting};
-use crate::ledger::{Fact, Ledger, Violation};
-use crate::mistake::Mistakes;
+use crate::heartbeat::Heartbeats;
+use crate::invariants::Invariants;
 use crate::network::Network;
-use crate::network::seam::{Serve, member_of, node_of};
-use crate::pulse::Pulse;
-use crate::rules::Rules;
+use crate::network::adapter::{Serve, member_of, node_of};
+use crate::node_watch::Followers;
+use crate::planted_bugs::PlantedBugs;
 use crate::runtime::{SimRuntime, Sleep};
 use crate::upgrade::Fleet;
 use crate::versions::Versions;
@@ -43,9 +43,9 @@ pub struct Cluster {
     nodes: Arc<Mutex<BTreeMap<u16, Node>>>,
     network: Network,
     coverage: Coverage,
-    ledger: Arc<Mutex<Ledger>>,
-    rules: Arc<Mutex<Rules>>,
-    census: Arc<Mutex<Census>>,
+    ledger: Arc<Mutex<ConsistencyChecker>>,
+    rules: Arc<Mutex<Invariants>>,
+    census: Arc<Mutex<BootstrapChecker>>,
     followers: Arc<Mutex<Followers>>,
     fleet: Arc<Mutex<Fleet>>,
     /// Of the store that was founded last, see [`podium_store::era`].
@@ -59,9 +59,9 @@ pub struct Cluster {
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     /// What runs beside the store.
-    pub load: Load,
+    pub load: WorkloadKind,
     /// The mistakes that it makes.
-    pub mistakes: Mistakes,
+    pub mistakes: PlantedBugs,
     /// When logs are cut.
     pub log_limits: LogLimits,
     /// Whether members encrypt their disks, and change their keys often.
@@ -72,7 +72,7 @@ pub struct Setup {
 
 /// What runs on the nodes beside the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Load {
+pub enum WorkloadKind {
     /// Nothing: clients use the store itself.
     Store,
     /// The leader's controllers and scheduler, and an agent on each node: users use the API.
@@ -83,7 +83,7 @@ pub enum Load {
     Tenants,
     /// The same, and users ask for claims, which drivers and an administrator serve.
     Claims,
-    /// What makes a cluster of blank machines, and then as [`Load::Store`].
+    /// What makes a cluster of blank machines, and then as [`WorkloadKind::Store`].
     Forming,
     /// The leader's controllers, and what chooses voters: machines are lost for good, and others come.
     Voters,
@@ -91,14 +91,14 @@ pub enum Load {
     Upgrade,
 }
 
-impl Load {
+impl WorkloadKind {
     /// Whether nodes have agents.
     pub(crate) fn runs_pods(self) -> bool {
         matches!(self, Self::Orchestrator | Self::Workloads | Self::Tenants | Self::Claims)
     }
 }
 
-impl fmt::Display for Load {
+impl fmt::Display for WorkloadKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Store => "store",
@@ -120,22 +120,22 @@ struct Node {
     /// How many new drives it has had.
     generation: u16,
     /// The sessions of this life.
-    meeting: Option<Meeting>,
+    meeting: Option<Discovery>,
     host: Option<Host>,
     /// Whether this node leads and its driver has nothing to do.
     idle: bool,
-    life: Option<Life>,
+    life: Option<Incarnation>,
     store: Option<SimStore>,
     /// The kinds that this life has read: each call has a pipeline of its own, and would read their definitions anew.
     registry: Registry,
     /// Where beats go that arrive in this life.
-    pulse: Option<Pulse>,
+    pulse: Option<Heartbeats>,
     /// The highest revision and term that this life has shown.
-    seen: Seen,
+    seen: MemberProgress,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Seen {
+struct MemberProgress {
     applied: u64,
     term: u64,
 }
@@ -145,7 +145,7 @@ impl Cluster {
     #[must_use]
     pub fn new(count: u16, setup: Setup) -> Self {
         let coverage = Coverage::default();
-        let changing = (1..=count).filter(|_| setup.load == Load::Store);
+        let changing = (1..=count).filter(|_| setup.load == WorkloadKind::Store);
         let cluster = Self {
             nodes: Arc::default(),
             network: Network::new(coverage.clone()),
@@ -159,7 +159,7 @@ impl Cluster {
             versions: Arc::new(Mutex::new(Versions::new(changing))),
             setup,
         };
-        let running = Running::default();
+        let running = RunningPods::default();
         for number in 1..=count {
             let disk = SimDisk::new(number, cluster.coverage.clone());
             let host =
@@ -175,10 +175,10 @@ impl Cluster {
                 store: None,
                 registry: Registry::default(),
                 pulse: None,
-                seen: Seen::default(),
+                seen: MemberProgress::default(),
             };
             cluster.lock().insert(number, node);
-            if setup.load == Load::Forming {
+            if setup.load == WorkloadKind::Forming {
                 cluster.identify(number, 0);
             }
         }
@@ -187,7 +187,7 @@ impl Cluster {
 
     /// The machine that a node's disk makes it.
     fn identify(&self, node: u16, generation: u16) {
-        let machine = executor::with(|core| forming::machine(core, node, generation));
+        let machine = executor::with(|core| bootstrap::machine(core, node, generation));
         self.census().install(node, machine);
     }
 
@@ -210,7 +210,7 @@ impl Cluster {
     }
 
     /// What machines have said of themselves while they form a cluster.
-    pub(crate) fn census(&self) -> MutexGuard<'_, Census> {
+    pub(crate) fn census(&self) -> MutexGuard<'_, BootstrapChecker> {
         self.census.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -237,7 +237,7 @@ impl Cluster {
 
     /// What runs beside the store.
     #[must_use]
-    pub fn load(&self) -> Load {
+    pub fn load(&self) -> WorkloadKind {
         self.setup.load
     }
 
@@ -248,12 +248,12 @@ impl Cluster {
 
     /// The mistakes that the cluster makes.
     #[must_use]
-    pub fn mistakes(&self) -> Mistakes {
+    pub fn mistakes(&self) -> PlantedBugs {
         self.setup.mistakes
     }
 
     /// The objects of the API as the established history has them.
-    pub fn rules(&self) -> MutexGuard<'_, Rules> {
+    pub fn rules(&self) -> MutexGuard<'_, Invariants> {
         self.rules.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -299,12 +299,12 @@ impl Cluster {
     /// An auditor begins with this view.
     fn begun(&self, who: &str, view: &View) {
         if self.ledger().begun(who, view) {
-            *self.rules() = Rules::of_survivor(view);
+            *self.rules() = Invariants::of_survivor(view);
         }
     }
 
     /// An auditor was told all of a revision.
-    fn delivered(&self, who: &str, revision: u64, facts: Vec<Fact>) {
+    fn delivered(&self, who: &str, revision: u64, facts: Vec<KeyChange>) {
         tracing::trace!(who, revision, ?facts, "delivered");
         let mut ledger = self.ledger();
         let before = ledger.history().end();
@@ -328,7 +328,7 @@ impl Cluster {
     }
 
     /// The judge.
-    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+    pub fn ledger(&self) -> MutexGuard<'_, ConsistencyChecker> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -368,7 +368,7 @@ impl Cluster {
 
     /// The running life of a node.
     #[must_use]
-    pub fn life(&self, node: u16) -> Option<Life> {
+    pub fn life(&self, node: u16) -> Option<Incarnation> {
         let life = self.lock().get(&node)?.life?;
         executor::with(|core| (!core.is_dead(life)).then_some(life))
     }
@@ -435,7 +435,7 @@ impl Cluster {
             self.era.fetch_max(era(standing.term), Ordering::Relaxed);
             self.ledger().leads(member, standing.term);
         }
-        let seen = Seen { applied, term: standing.term };
+        let seen = MemberProgress { applied, term: standing.term };
         let back = {
             let mut nodes = self.lock();
             let Some(node) = nodes.get_mut(&node) else { return };
@@ -451,11 +451,13 @@ impl Cluster {
     /// The highest revision that any member is known to have applied.
     #[must_use]
     pub fn applied(&self) -> u64 {
-        let seen: Vec<Seen> = self.lock().values().map(|node| node.seen).collect();
+        let seen: Vec<MemberProgress> = self.lock().values().map(|node| node.seen).collect();
         let stores = self.numbers().into_iter().filter_map(|node| self.store(node));
-        let now = stores
-            .map(|store| Seen { term: store.standing().term, applied: store.local().revision().0 });
-        let counts = |seen: &Seen| !self.is_past(seen.term);
+        let now = stores.map(|store| MemberProgress {
+            term: store.standing().term,
+            applied: store.local().revision().0,
+        });
+        let counts = |seen: &MemberProgress| !self.is_past(seen.term);
         seen.into_iter().chain(now).filter(counts).map(|seen| seen.applied).max().unwrap_or(0)
     }
 
@@ -480,7 +482,7 @@ impl Cluster {
             slot.registry = Registry::default();
             slot.pulse = None;
             slot.meeting = None;
-            slot.seen = Seen::default();
+            slot.seen = MemberProgress::default();
             slot.idle = false;
             let first = slot.life.is_none();
             let clock = self.draw_clock();
@@ -526,7 +528,7 @@ impl Cluster {
         })
     }
 
-    fn install(&self, life: Life, store: &SimStore) {
+    fn install(&self, life: Incarnation, store: &SimStore) {
         if let Some(node) = self.lock().get_mut(&life.node)
             && node.life == Some(life)
         {
@@ -535,27 +537,27 @@ impl Cluster {
     }
 
     /// From now on hellos for this node go here.
-    pub(crate) fn meet_with(&self, node: u16, meeting: &Meeting) {
+    pub(crate) fn meet_with(&self, node: u16, meeting: &Discovery) {
         if let Some(node) = self.lock().get_mut(&node) {
             node.meeting = Some(meeting.clone());
         }
     }
 
     /// What answers hellos on a node that runs.
-    pub(crate) fn meeting(&self, node: u16) -> Option<Meeting> {
+    pub(crate) fn meeting(&self, node: u16) -> Option<Discovery> {
         self.life(node)?;
         self.lock().get(&node)?.meeting.clone()
     }
 
     /// From now on beats for this node go here.
-    pub(crate) fn hear_with(&self, node: u16, pulse: &Pulse) {
+    pub(crate) fn hear_with(&self, node: u16, pulse: &Heartbeats) {
         if let Some(node) = self.lock().get_mut(&node) {
             node.pulse = Some(pulse.clone());
         }
     }
 
     /// What hears beats on a node that runs.
-    pub(crate) fn pulse(&self, node: u16) -> Option<Pulse> {
+    pub(crate) fn pulse(&self, node: u16) -> Option<Heartbeats> {
         self.life(node)?;
         self.lock().get(&node)?.pulse.clone()
     }

@@ -8,8 +8,8 @@
 //!
 //! Invariants: a rename is atomic; what was durable never changes by a power cut; an open file outlives its name.
 
+mod adapter;
 mod content;
-mod seam;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +38,7 @@ struct State {
     unsynced_names: Vec<NameChange>,
     files: BTreeMap<u64, File>,
     next_file: u64,
-    weather: Weather,
+    weather: DiskFaults,
 }
 
 enum NameChange {
@@ -58,7 +58,7 @@ struct File {
 
 /// What is wrong with a disk now.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weather {
+pub struct DiskFaults {
     /// Each operation takes up to this long on top of its own time.
     pub slowness: Duration,
     /// Nothing that makes a file longer succeeds.
@@ -69,7 +69,7 @@ pub struct Weather {
     pub cut_one_in: u64,
 }
 
-impl Weather {
+impl DiskFaults {
     /// Trouble of one kind, drawn from the seed.
     #[must_use]
     pub fn draw(core: &Core) -> Self {
@@ -115,7 +115,7 @@ impl SimDisk {
     }
 
     /// Sets what is wrong with the disk from now on.
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_weather(&self, weather: DiskFaults) {
         self.state().weather = weather;
     }
 

@@ -25,7 +25,7 @@ use chacha20::ChaCha8Rng;
 use rand::{Rng, SeedableRng};
 
 pub use clock::NodeClock;
-use task::{Pick, ReadyQueue, TaskTable};
+use task::{NextTask, ReadyQueue, TaskTable};
 pub use timers::TimerKey;
 use timers::Timers;
 
@@ -35,14 +35,14 @@ const POLLS_OF_AN_INSTANT: u64 = 100_000;
 
 /// One boot of one node. Node 0 is the harness: it has the perfect clock and is never crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Life {
+pub struct Incarnation {
     /// The node's number, from 1.
     pub node: u16,
     /// Which boot of that node, from 1; 0 for the harness.
     pub boot: u32,
 }
 
-impl Life {
+impl Incarnation {
     /// The harness itself.
     pub const HARNESS: Self = Self { node: 0, boot: 0 };
 }
@@ -60,7 +60,7 @@ pub struct Core {
     tasks: RefCell<TaskTable>,
     ready: Arc<ReadyQueue>,
     timers: RefCell<Timers>,
-    current: Cell<Life>,
+    current: Cell<Incarnation>,
     nodes: RefCell<BTreeMap<u16, NodeState>>,
     crash_requests: RefCell<VecDeque<u16>>,
     trace: Cell<u64>,
@@ -110,7 +110,7 @@ impl Executor {
             tasks: RefCell::default(),
             ready: Arc::default(),
             timers: RefCell::default(),
-            current: Cell::new(Life::HARNESS),
+            current: Cell::new(Incarnation::HARNESS),
             nodes: RefCell::default(),
             crash_requests: RefCell::default(),
             trace: Cell::new(0x9e37_79b9_7f4a_7c15 ^ seed),
@@ -147,13 +147,13 @@ impl Executor {
                 core.now.set(at + Duration::from_millis(1));
             }
             match pick {
-                Pick::Main => {
-                    core.current.set(Life::HARNESS);
+                NextTask::Main => {
+                    core.current.set(Incarnation::HARNESS);
                     if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
                         return output;
                     }
                 }
-                Pick::Task(id) => core.poll_task(id),
+                NextTask::Task(id) => core.poll_task(id),
             }
         }
     }
@@ -164,9 +164,9 @@ impl Executor {
         &self.core
     }
 
-    fn enter(&self) -> Entered {
+    fn enter(&self) -> EnterGuard {
         let previous = CURRENT.with(|current| current.borrow_mut().replace(self.core.clone()));
-        Entered { previous }
+        EnterGuard { previous }
     }
 }
 
@@ -178,11 +178,11 @@ impl Drop for Executor {
     }
 }
 
-struct Entered {
+struct EnterGuard {
     previous: Option<Rc<Core>>,
 }
 
-impl Drop for Entered {
+impl Drop for EnterGuard {
     fn drop(&mut self) {
         let previous = self.previous.take();
         CURRENT.with(|current| *current.borrow_mut() = previous);
@@ -204,7 +204,7 @@ impl Core {
 
     /// Whose task is being polled.
     #[must_use]
-    pub fn current(&self) -> Life {
+    pub fn current(&self) -> Incarnation {
         self.current.get()
     }
 
@@ -260,7 +260,7 @@ impl Core {
     }
 
     /// Starts `future` as a task of `life`. A dead life's future is dropped unrun.
-    pub fn spawn(&self, life: Life, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
+    pub fn spawn(&self, life: Incarnation, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         if self.is_dead(life) {
             drop(future);
             return;
@@ -289,7 +289,7 @@ impl Core {
     ///
     /// # Panics
     /// When the node is running.
-    pub fn boot(&self, node: u16, clock: NodeClock) -> Life {
+    pub fn boot(&self, node: u16, clock: NodeClock) -> Incarnation {
         let mut nodes = self.nodes.borrow_mut();
         let boot = nodes.get(&node).map_or(1, |state| {
             assert!(!state.alive, "node {node} is already running");
@@ -303,16 +303,16 @@ impl Core {
             frozen: Vec::new(),
         };
         nodes.insert(node, state);
-        Life { node, boot }
+        Incarnation { node, boot }
     }
 
     /// Whether this life is over (or never began).
     #[must_use]
-    pub fn is_dead(&self, life: Life) -> bool {
+    pub fn is_dead(&self, life: Incarnation) -> bool {
         if self.halted.get() {
             return true;
         }
-        if life == Life::HARNESS {
+        if life == Incarnation::HARNESS {
             return false;
         }
         self.nodes
@@ -360,7 +360,7 @@ impl Core {
         }
     }
 
-    fn drop_tasks(&self, of: impl Fn(Life) -> bool) {
+    fn drop_tasks(&self, of: impl Fn(Incarnation) -> bool) {
         loop {
             let doomed = self.tasks.borrow_mut().take_all(&of);
             if doomed.is_empty() {
@@ -370,11 +370,11 @@ impl Core {
         }
     }
 
-    fn pick(&self) -> Option<Pick> {
+    fn pick(&self) -> Option<NextTask> {
         loop {
             let id = self.ready.take(|count| self.below(count))?;
             if ReadyQueue::is_main(id) {
-                return Some(Pick::Main);
+                return Some(NextTask::Main);
             }
             if ReadyQueue::is_thaw(id) {
                 self.thaw();
@@ -384,11 +384,11 @@ impl Core {
             if self.is_frozen(life, id) {
                 continue;
             }
-            return Some(Pick::Task(id));
+            return Some(NextTask::Task(id));
         }
     }
 
-    fn is_frozen(&self, life: Life, id: u64) -> bool {
+    fn is_frozen(&self, life: Incarnation, id: u64) -> bool {
         let mut nodes = self.nodes.borrow_mut();
         let Some(state) = nodes.get_mut(&life.node) else { return false };
         if state.frozen_until <= self.now.get() {
@@ -432,6 +432,6 @@ impl Core {
             let orphan = self.tasks.borrow_mut().put_back(id, future);
             drop(orphan);
         }
-        self.current.set(Life::HARNESS);
+        self.current.set(Incarnation::HARNESS);
     }
 }

@@ -1,7 +1,7 @@
 //! The whole cluster in one process, from one seed.
 //!
 //! The shipped store runs unchanged on a simulated runtime, disk and network, in virtual time, while faults of every kind
-//! that [`fault::Fault`] names happen to it. What the members say is judged by the [`ledger`] after every step; in the end
+//! that [`fault::Fault`] names happen to it. What the members say is judged by the [`consistency`] after every step; in the end
 //! all faults stop and the cluster must come to rest in the state that it promised.
 //!
 //! ```text
@@ -12,34 +12,34 @@
 //!    └──── workload ────────┴──► ledger                (what was promised, and held)
 //! ```
 
-mod access;
 mod agent;
+mod api_client;
+mod bootstrap;
 pub mod cluster;
+pub mod consistency;
+mod convergence;
+mod csi_drivers;
 pub mod disk;
-mod drivers;
 pub mod executor;
+pub mod failover;
 pub mod fault;
-mod follow;
-mod forming;
-mod lead;
-pub mod ledger;
+mod heartbeat;
+pub mod invariants;
+mod leader;
 pub mod log;
-pub mod loss;
-pub mod mistake;
 pub mod nemesis;
 pub mod network;
-mod pulse;
+mod node_watch;
+pub mod planted_bugs;
 mod recovery;
-mod rest;
-pub mod rules;
 pub mod run;
 pub mod runtime;
-mod tables;
+mod service_tables;
 mod upgrade;
 pub mod users;
 mod versions;
 mod voters;
 pub mod workload;
 
-pub use mistake::Mistakes;
+pub use planted_bugs::PlantedBugs;
 pub use run::{ENCRYPTED_SEEDS, Options, Report, USUAL_STEPS, USUAL_TIME, run};

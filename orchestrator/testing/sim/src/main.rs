@@ -1,7 +1,7 @@
 //! `podium-sim`: one seed in detail, or a thousand in a row.
 
-mod losses;
-mod many;
+mod batch;
+mod failover_runs;
 mod seeds;
 mod volumes;
 
@@ -10,8 +10,8 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use mimalloc::MiMalloc;
 use podium_sim::cluster;
-use podium_sim::mistake::UnknownMistake;
-use podium_sim::{Mistakes, Options, Report, USUAL_STEPS, run};
+use podium_sim::planted_bugs::UnknownBug;
+use podium_sim::{Options, PlantedBugs, Report, USUAL_STEPS, run};
 
 use seeds::Seeds;
 
@@ -26,22 +26,22 @@ struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    one: One,
+    one: SingleRunArgs,
 }
 
 #[derive(Subcommand)]
 enum Command {
     /// Runs many seeds and prints what happened in all of them.
-    Run(Many),
+    Run(BatchArgs),
     /// Puts to the proof what the default timings promise when machines are lost.
-    Loss(losses::Losses),
+    Loss(failover_runs::FailoverRuns),
     /// Runs one replicated volume under all faults, block by block.
     Volumes(volumes::Volumes),
 }
 
 /// What runs beside the store.
 #[derive(Clone, Copy, ValueEnum)]
-enum Load {
+enum WorkloadKind {
     /// Nothing.
     Store,
     /// API, controllers, scheduler and agents.
@@ -60,24 +60,24 @@ enum Load {
     Upgrade,
 }
 
-impl From<Load> for cluster::Load {
-    fn from(load: Load) -> Self {
+impl From<WorkloadKind> for cluster::WorkloadKind {
+    fn from(load: WorkloadKind) -> Self {
         match load {
-            Load::Store => Self::Store,
-            Load::Orchestrator => Self::Orchestrator,
-            Load::Workloads => Self::Workloads,
-            Load::Tenants => Self::Tenants,
-            Load::Claims => Self::Claims,
-            Load::Forming => Self::Forming,
-            Load::Voters => Self::Voters,
-            Load::Upgrade => Self::Upgrade,
+            WorkloadKind::Store => Self::Store,
+            WorkloadKind::Orchestrator => Self::Orchestrator,
+            WorkloadKind::Workloads => Self::Workloads,
+            WorkloadKind::Tenants => Self::Tenants,
+            WorkloadKind::Claims => Self::Claims,
+            WorkloadKind::Forming => Self::Forming,
+            WorkloadKind::Voters => Self::Voters,
+            WorkloadKind::Upgrade => Self::Upgrade,
         }
     }
 }
 
 /// One run.
 #[derive(Args)]
-struct One {
+struct SingleRunArgs {
     /// Everything follows from this.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -89,7 +89,7 @@ struct One {
     nodes: Option<u16>,
     /// What runs beside the store; the seed chooses if this is not given.
     #[arg(long)]
-    load: Option<Load>,
+    load: Option<WorkloadKind>,
     /// A mistake to make (needs the feature `planted-bugs`).
     #[arg(long)]
     bug: Option<String>,
@@ -100,7 +100,7 @@ struct One {
 
 /// Many runs.
 #[derive(Args)]
-struct Many {
+struct BatchArgs {
     #[command(flatten)]
     seeds: Seeds,
     /// Steps of each.
@@ -111,7 +111,7 @@ struct Many {
     nodes: Option<u16>,
     /// What runs beside the store; the seed chooses if this is not given.
     #[arg(long)]
-    load: Option<Load>,
+    load: Option<WorkloadKind>,
     /// A mistake to make (needs the feature `planted-bugs`); the first seed that finds it ends the run.
     #[arg(long)]
     bug: Option<String>,
@@ -124,8 +124,8 @@ fn main() -> ExitCode {
     print_how_to_repeat_a_panic();
     let cli = Cli::parse();
     match cli.command {
-        Some(Command::Run(many)) => many::run_many(&many),
-        Some(Command::Loss(losses)) => losses::run(&losses),
+        Some(Command::Run(many)) => batch::run_many(&many),
+        Some(Command::Loss(losses)) => failover_runs::run(&losses),
         Some(Command::Volumes(volumes)) => volumes::run(&volumes),
         None => run_one(&cli.one),
     }
@@ -143,11 +143,11 @@ fn print_how_to_repeat_a_panic() {
     }));
 }
 
-fn mistakes_of(name: Option<&str>) -> Result<Mistakes, UnknownMistake> {
-    name.map_or(Ok(Mistakes::none()), Mistakes::named)
+fn mistakes_of(name: Option<&str>) -> Result<PlantedBugs, UnknownBug> {
+    name.map_or(Ok(PlantedBugs::none()), PlantedBugs::named)
 }
 
-fn run_one(one: &One) -> ExitCode {
+fn run_one(one: &SingleRunArgs) -> ExitCode {
     if let Some(filter) = &one.log {
         podium_sim::log::to_standard_error(filter);
     }
@@ -165,7 +165,7 @@ fn run_one(one: &One) -> ExitCode {
         mistakes,
         load: one.load.map(Into::into),
     });
-    println!("{}", many::line(&report));
+    println!("{}", batch::line(&report));
     print!("{}", report.coverage);
     verdict(&report)
 }

@@ -10,7 +10,7 @@ use podium_store::Role;
 
 use crate::cluster::Cluster;
 use crate::disk;
-use crate::executor::{self, Core, Life};
+use crate::executor::{self, Core, Incarnation};
 use crate::fault::Fault;
 use crate::network;
 use crate::runtime::{Sleep, spawn_in};
@@ -104,7 +104,7 @@ impl Nemesis {
     }
 
     fn trouble_network(&self, lasts: Duration) {
-        let weather = executor::with(|core| network::Weather {
+        let weather = executor::with(|core| network::NetworkFaults {
             lose_one_in: 4 * core.below(6),
             duplicate_one_in: 4 * core.below(4),
             delay_one_in: 2 * core.below(6),
@@ -112,15 +112,15 @@ impl Nemesis {
         });
         let network = self.cluster.network().clone();
         network.set_weather(weather);
-        later(lasts, move || network.set_weather(network::Weather::default()));
+        later(lasts, move || network.set_weather(network::NetworkFaults::default()));
     }
 
     fn trouble_disk(&self, node: u16, lasts: Duration) {
         let Some(disk) = self.cluster.disk(node) else { return };
-        disk.set_weather(executor::with(|core| disk::Weather::draw(core)));
+        disk.set_weather(executor::with(|core| disk::DiskFaults::draw(core)));
         let cluster = self.cluster.clone();
         later(lasts, move || {
-            disk.set_weather(disk::Weather::default());
+            disk.set_weather(disk::DiskFaults::default());
             cluster.boot(node);
         });
     }
@@ -189,7 +189,7 @@ fn pick(core: &Core, count: usize) -> usize {
 
 /// Does something on the harness's time.
 fn later(after: Duration, act: impl FnOnce() + Send + 'static) {
-    drop(spawn_in(Life::HARNESS, async move {
+    drop(spawn_in(Incarnation::HARNESS, async move {
         Sleep::after(after).await;
         act();
     }));

@@ -6,7 +6,7 @@
 //!
 //! The store's `Transport` trait is implemented in `seam`.
 
-pub mod seam;
+pub mod adapter;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
 
-use crate::executor::{self, Life};
+use crate::executor::{self, Incarnation};
 use crate::fault::{Coverage, Fault};
 use crate::runtime::{Sleep, spawn_in};
 
@@ -30,7 +30,7 @@ const LOST_AFTER: Duration = Duration::from_secs(5);
 
 /// Why an exchange has no reply. The work may or may not have been done, except for `Refused`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Lost {
+pub enum DeliveryError {
     /// Nobody listens there: the work was not done.
     #[error("the connection was refused")]
     Refused,
@@ -48,7 +48,7 @@ pub struct Network {
 
 /// What is wrong with the network now. A rate of 0 is never.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weather {
+pub struct NetworkFaults {
     /// One message in this many is lost.
     pub lose_one_in: u64,
     /// One request in this many arrives twice.
@@ -61,16 +61,16 @@ pub struct Weather {
 
 #[derive(Default)]
 struct State {
-    lives: BTreeMap<u16, Life>,
+    lives: BTreeMap<u16, Incarnation>,
     cuts: BTreeSet<(u16, u16)>,
-    weather: Weather,
+    weather: NetworkFaults,
     sent: BTreeMap<(u16, u16), u64>,
     arrived: BTreeMap<(u16, u16), u64>,
 }
 
 /// One direction of an exchange.
 #[derive(Clone, Copy)]
-struct Leg {
+struct Hop {
     from: u16,
     to: u16,
     lost: Fault,
@@ -91,12 +91,12 @@ impl Network {
     }
 
     /// From now on `life` is what answers at its node's address.
-    pub fn plug(&self, life: Life) {
+    pub fn plug(&self, life: Incarnation) {
         self.state().lives.insert(life.node, life);
     }
 
     /// Sets what is wrong with the network.
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_weather(&self, weather: NetworkFaults) {
         self.state().weather = weather;
     }
 
@@ -109,7 +109,7 @@ impl Network {
     pub fn heal(&self) {
         let mut state = self.state();
         state.cuts.clear();
-        state.weather = Weather::default();
+        state.weather = NetworkFaults::default();
     }
 
     /// Repairs every cut.
@@ -120,13 +120,13 @@ impl Network {
     /// Sends a request that makes `to` do `work`, and waits for what comes of it.
     ///
     /// # Errors
-    /// [`Lost`]: the sender cannot know whether the work was done unless it was refused.
+    /// [`DeliveryError`]: the sender cannot know whether the work was done unless it was refused.
     pub async fn exchange<T: Send + 'static>(
         &self,
         from: u16,
         to: u16,
         work: Work<T>,
-    ) -> Result<T, Lost> {
+    ) -> Result<T, DeliveryError> {
         let rate = self.state().weather.duplicate_one_in;
         let copies = if executor::with(|core| core.one_in(rate)) { 2 } else { 1 };
         self.send(from, to, work, copies).await
@@ -141,7 +141,7 @@ impl Network {
         from: u16,
         to: u16,
         work: Work<T>,
-    ) -> Result<T, Lost> {
+    ) -> Result<T, DeliveryError> {
         self.send(from, to, work, 1).await
     }
 
@@ -151,7 +151,7 @@ impl Network {
         to: u16,
         work: Work<T>,
         copies: u64,
-    ) -> Result<T, Lost> {
+    ) -> Result<T, DeliveryError> {
         let (reply, answer) = oneshot::channel();
         let reply = Arc::new(Mutex::new(Some(reply)));
         for copy in 0..copies {
@@ -159,29 +159,28 @@ impl Network {
                 self.coverage.count(Fault::Duplication);
             }
             let (network, work, reply) = (self.clone(), work.clone(), reply.clone());
-            drop(spawn_in(
-                Life::HARNESS,
-                async move { network.carry(from, to, work, reply).await },
-            ));
+            drop(spawn_in(Incarnation::HARNESS, async move {
+                network.carry(from, to, work, reply).await
+            }));
         }
         drop(reply);
-        answer.await.unwrap_or(Err(Lost::Broken))
+        answer.await.unwrap_or(Err(DeliveryError::Broken))
     }
 
     async fn carry<T: Send + 'static>(&self, from: u16, to: u16, work: Work<T>, reply: Reply<T>) {
-        if !self.travel(Leg { from, to, lost: Fault::LostRequest }).await {
+        if !self.travel(Hop { from, to, lost: Fault::LostRequest }).await {
             Sleep::after(LOST_AFTER).await;
             return;
         }
         let life = self.state().lives.get(&to).copied();
         let life = life.filter(|life| executor::with(|core| !core.is_dead(*life)));
         let outcome = match life {
-            None => Err(Lost::Refused),
+            None => Err(DeliveryError::Refused),
             Some(life) => {
-                spawn_in(life, async move { work().await }).await.map_err(|_| Lost::Broken)
+                spawn_in(life, async move { work().await }).await.map_err(|_| DeliveryError::Broken)
             }
         };
-        if !self.travel(Leg { from: to, to: from, lost: Fault::LostReply }).await {
+        if !self.travel(Hop { from: to, to: from, lost: Fault::LostReply }).await {
             Sleep::after(LOST_AFTER).await;
             return;
         }
@@ -193,11 +192,11 @@ impl Network {
 
     /// Carries a message that nobody answers; false when it did not arrive.
     pub(crate) async fn carries(&self, from: u16, to: u16) -> bool {
-        self.travel(Leg { from, to, lost: Fault::LostRequest }).await
+        self.travel(Hop { from, to, lost: Fault::LostRequest }).await
     }
 
     /// Takes the time of one leg; false when the message did not arrive.
-    async fn travel(&self, leg: Leg) -> bool {
+    async fn travel(&self, leg: Hop) -> bool {
         let link = (leg.from, leg.to);
         let (weather, sequence) = {
             let mut state = self.state();
@@ -247,4 +246,4 @@ impl Network {
     }
 }
 
-type Reply<T> = Arc<Mutex<Option<oneshot::Sender<Result<T, Lost>>>>>;
+type Reply<T> = Arc<Mutex<Option<oneshot::Sender<Result<T, DeliveryError>>>>>;

@@ -3,7 +3,7 @@
 //! What must hold: a write that was sent after the survivor went on, and acknowledged by anybody, is in the survivor's store; so is
 //! everything that the survivor had when it was told to go on. What else was acknowledged before may be lost, as the command says.
 //!
-//! That is judged by unique keys and not by the [`crate::ledger`]. Where machines come and go for good ([`crate::voters`]) it happens
+//! That is judged by unique keys and not by the [`crate::consistency`]. Where machines come and go for good ([`crate::voters`]) it happens
 //! under the eyes of the ledger.
 
 use std::collections::BTreeSet;
@@ -16,11 +16,11 @@ use podium_store::{
     LogLimits, Operation, Outcome, Revision, Role, StoreHandle, Transaction, TransactionId, era,
 };
 
-use crate::cluster::{Cluster, FIRST_CLIENT, Load, Setup, SimStore};
-use crate::executor::{self, Executor, Life};
-use crate::ledger::Violation;
-use crate::mistake::Mistakes;
-use crate::network::{Weather, Work};
+use crate::cluster::{Cluster, FIRST_CLIENT, Setup, SimStore, WorkloadKind};
+use crate::consistency::Violation;
+use crate::executor::{self, Executor, Incarnation};
+use crate::network::{NetworkFaults, Work};
+use crate::planted_bugs::PlantedBugs;
 use crate::runtime::{SimRuntime, Sleep, spawn_in};
 
 /// How long a client waits for an answer.
@@ -31,7 +31,7 @@ const LOOK: Duration = Duration::from_millis(10);
 const PREFIX: &str = "/written/";
 
 /// An acknowledged write.
-struct Written {
+struct AcknowledgedWrite {
     key: String,
     /// When it was sent.
     sent: Duration,
@@ -43,18 +43,18 @@ struct Written {
 #[derive(Clone)]
 struct Writers {
     cluster: Cluster,
-    acknowledged: Arc<Mutex<Vec<Written>>>,
+    acknowledged: Arc<Mutex<Vec<AcknowledgedWrite>>>,
 }
 
 /// Loses and recovers a cluster of so many nodes with one seed; says how long nothing was written.
-pub(crate) fn recover(seed: u64, nodes: u16, mistakes: Mistakes) -> Result<Duration, Violation> {
+pub(crate) fn recover(seed: u64, nodes: u16, mistakes: PlantedBugs) -> Result<Duration, Violation> {
     let executor = Executor::new(seed);
     let (cluster, result) = executor.block_on(async move {
         mistakes.plant();
         let log_limits =
             LogLimits { snapshot_records: 200, keep_records: 20, ..LogLimits::default() };
         let setup = Setup {
-            load: Load::Store,
+            load: WorkloadKind::Store,
             mistakes,
             log_limits,
             encrypts: false,
@@ -74,7 +74,7 @@ async fn story(cluster: &Cluster) -> Result<Duration, Violation> {
         cluster.boot(node);
     }
     let writers = Writers { cluster: cluster.clone(), acknowledged: Arc::default() };
-    drop(spawn_in(Life::HARNESS, writers.clone().run()));
+    drop(spawn_in(Incarnation::HARNESS, writers.clone().run()));
     until("somebody leads", cluster, || cluster.leader().is_some()).await?;
     pause(2, 10).await;
 
@@ -91,7 +91,7 @@ async fn story(cluster: &Cluster) -> Result<Duration, Violation> {
     pause(0, 10).await;
 
     let late_by = Duration::from_secs(1);
-    let weather = Weather { lose_one_in: 10, duplicate_one_in: 10, delay_one_in: 5, late_by };
+    let weather = NetworkFaults { lose_one_in: 10, duplicate_one_in: 10, delay_one_in: 5, late_by };
     cluster.network().set_weather(weather);
     for node in &lost {
         Sleep::after(executor::with(|core| core.between(Duration::ZERO, LOOK * 200))).await;
@@ -195,7 +195,7 @@ pub(crate) async fn go_on(cluster: &Cluster, survivor: u16) -> Result<(), Violat
 }
 
 impl Writers {
-    fn lock(&self) -> MutexGuard<'_, Vec<Written>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<AcknowledgedWrite>> {
         self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -207,7 +207,7 @@ impl Writers {
             let at = executor::with(|core| core.below(nodes.len() as u64));
             let by = usize::try_from(at).ok().and_then(|at| nodes.get(at)).copied();
             let writer = self.clone();
-            drop(spawn_in(Life::HARNESS, async move {
+            drop(spawn_in(Incarnation::HARNESS, async move {
                 writer.write(by.unwrap_or_default(), format!("{PREFIX}{number}")).await;
             }));
         }
@@ -216,7 +216,7 @@ impl Writers {
     async fn write(&self, by: u16, key: String) {
         let sent = executor::with(|core| core.now());
         if let Some(revision) = write(&self.cluster, by, &key).await {
-            self.lock().push(Written { key, sent, revision, by });
+            self.lock().push(AcknowledgedWrite { key, sent, revision, by });
         }
     }
 
@@ -241,7 +241,7 @@ impl Writers {
         let Ok(Some(there)) = there else {
             return Err(Violation::Stuck("the survivor does not answer".to_owned()));
         };
-        for Written { key, sent, revision, by } in acknowledged {
+        for AcknowledgedWrite { key, sent, revision, by } in acknowledged {
             let kept = there.contains(&key);
             if !kept && sent >= recovered {
                 let what =

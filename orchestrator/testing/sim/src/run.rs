@@ -7,14 +7,14 @@ use std::time::Duration;
 use openraft::rt::AsyncRuntime;
 use podium_store::{LogLimits, Role, StoreHandle};
 
-use crate::cluster::{Cluster, Load, Setup};
+use crate::bootstrap;
+use crate::cluster::{Cluster, Setup, WorkloadKind};
+use crate::consistency::Violation;
+use crate::convergence;
 use crate::executor::{self, Executor};
 use crate::fault::Coverage;
-use crate::forming;
-use crate::ledger::Violation;
-use crate::mistake::Mistakes;
 use crate::nemesis::Nemesis;
-use crate::rest;
+use crate::planted_bugs::PlantedBugs;
 use crate::runtime::{SimRuntime, Sleep};
 use crate::upgrade;
 use crate::users::Users;
@@ -56,9 +56,9 @@ pub struct Options {
     /// always as many.
     pub nodes: Option<u16>,
     /// Mistakes to make.
-    pub mistakes: Mistakes,
+    pub mistakes: PlantedBugs,
     /// What runs; `None` lets the seed choose.
-    pub load: Option<Load>,
+    pub load: Option<WorkloadKind>,
 }
 
 /// What came of a run.
@@ -160,30 +160,30 @@ fn found(options: Options) -> Cluster {
         let (size, other) = (core.below(8), core.below(3));
         // A run with an orchestrator costs six times as much as one without.
         let load = options.load.unwrap_or(match core.below(12) {
-            0 => Load::Orchestrator,
-            1 | 2 => Load::Forming,
-            3 => Load::Voters,
-            4 => Load::Upgrade,
-            5 => Load::Workloads,
-            _ => Load::Store,
+            0 => WorkloadKind::Orchestrator,
+            1 | 2 => WorkloadKind::Forming,
+            3 => WorkloadKind::Voters,
+            4 => WorkloadKind::Upgrade,
+            5 => WorkloadKind::Workloads,
+            _ => WorkloadKind::Store,
         });
         let other = usize::try_from(other).unwrap_or(0);
         let nodes = options.nodes.unwrap_or(match (load, size) {
-            (Load::Voters, _) => voters::NODES,
+            (WorkloadKind::Voters, _) => voters::NODES,
             (_, 0..5) => 3,
-            (Load::Forming, 5) => 4,
-            (_, 5 | 6) | (Load::Forming, _) => 5,
+            (WorkloadKind::Forming, 5) => 4,
+            (_, 5 | 6) | (WorkloadKind::Forming, _) => 5,
             _ => [4, 6, 7][other],
         });
         let nodes = match load {
-            Load::Forming => nodes.min(forming::MOST_NODES),
-            Load::Voters => voters::NODES,
-            Load::Store
-            | Load::Orchestrator
-            | Load::Workloads
-            | Load::Tenants
-            | Load::Claims
-            | Load::Upgrade => nodes,
+            WorkloadKind::Forming => nodes.min(bootstrap::MOST_NODES),
+            WorkloadKind::Voters => voters::NODES,
+            WorkloadKind::Store
+            | WorkloadKind::Orchestrator
+            | WorkloadKind::Workloads
+            | WorkloadKind::Tenants
+            | WorkloadKind::Claims
+            | WorkloadKind::Upgrade => nodes,
         };
         let (mistakes, log_limits) = (options.mistakes, draw_limits(core, load));
         let work = if load.runs_pods() { draw_work(core) } else { Duration::ZERO };
@@ -203,8 +203,8 @@ fn draw_work(core: &executor::Core) -> Duration {
 
 /// A run commits a thousand records or two: with the shipped limits there would be no snapshot and no second segment. With
 /// an orchestrator it commits four times as many and larger ones, and its limits are that much higher.
-fn draw_limits(core: &executor::Core, load: Load) -> LogLimits {
-    let scale = if load.runs_pods() || load == Load::Upgrade { 4 } else { 1 };
+fn draw_limits(core: &executor::Core, load: WorkloadKind) -> LogLimits {
+    let scale = if load.runs_pods() || load == WorkloadKind::Upgrade { 4 } else { 1 };
     LogLimits {
         segment_bytes: (scale * 16 * 1024) << core.below(4),
         snapshot_bytes: (scale * 64 * 1024) << core.below(5),
@@ -215,17 +215,17 @@ fn draw_limits(core: &executor::Core, load: Load) -> LogLimits {
 
 async fn story(cluster: &Cluster, options: Options) -> Result<(), Violation> {
     options.mistakes.plant();
-    if cluster.load() == Load::Forming && !forming::form(cluster).await? {
-        forming::live(cluster, options.steps).await?;
+    if cluster.load() == WorkloadKind::Forming && !bootstrap::form(cluster).await? {
+        bootstrap::live(cluster, options.steps).await?;
         cluster.ledger().close();
         return check(cluster);
     }
-    if cluster.load() == Load::Voters {
+    if cluster.load() == WorkloadKind::Voters {
         voters::live(cluster, options.steps).await?;
         cluster.ledger().close();
         return check(cluster);
     }
-    if cluster.load() == Load::Upgrade {
+    if cluster.load() == WorkloadKind::Upgrade {
         upgrade::live(cluster, options.steps).await?;
         cluster.ledger().close();
         return check(cluster);
@@ -239,13 +239,13 @@ async fn story(cluster: &Cluster, options: Options) -> Result<(), Violation> {
     if cluster.load().runs_pods() {
         users.prepare().await;
     }
-    if cluster.load() == Load::Orchestrator {
+    if cluster.load() == WorkloadKind::Orchestrator {
         users.make_pool().await;
     }
-    if cluster.load() == Load::Tenants {
+    if cluster.load() == WorkloadKind::Tenants {
         users.move_in().await;
     }
-    if cluster.load() == Load::Claims {
+    if cluster.load() == WorkloadKind::Claims {
         users.offer_storage().await;
     }
     for _ in 0..options.steps {
@@ -254,12 +254,22 @@ async fn story(cluster: &Cluster, options: Options) -> Result<(), Violation> {
             nemesis.strike();
         } else {
             match cluster.load() {
-                Load::Store | Load::Forming | Load::Voters | Load::Upgrade => clients.act(),
-                Load::Orchestrator if executor::with(|core| core.one_in(6)) => users.act(),
-                Load::Workloads if executor::with(|core| core.one_in(15)) => users.run_workloads(),
-                Load::Claims if executor::with(|core| core.one_in(15)) => users.use_claims(),
-                Load::Tenants if executor::with(|core| core.one_in(200)) => users.reweigh(),
-                Load::Orchestrator | Load::Workloads | Load::Tenants | Load::Claims => {}
+                WorkloadKind::Store
+                | WorkloadKind::Forming
+                | WorkloadKind::Voters
+                | WorkloadKind::Upgrade => clients.act(),
+                WorkloadKind::Orchestrator if executor::with(|core| core.one_in(6)) => users.act(),
+                WorkloadKind::Workloads if executor::with(|core| core.one_in(15)) => {
+                    users.run_workloads()
+                }
+                WorkloadKind::Claims if executor::with(|core| core.one_in(15)) => {
+                    users.use_claims()
+                }
+                WorkloadKind::Tenants if executor::with(|core| core.one_in(200)) => users.reweigh(),
+                WorkloadKind::Orchestrator
+                | WorkloadKind::Workloads
+                | WorkloadKind::Tenants
+                | WorkloadKind::Claims => {}
             }
         }
         check(cluster)?;
@@ -282,7 +292,7 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), Violation> {
     if executor::with(|core| core.spins()) > MOST_SPINS {
         return Err(Violation::Stuck("tasks wake each other without end".to_owned()));
     }
-    if cluster.load() == Load::Workloads {
+    if cluster.load() == WorkloadKind::Workloads {
         let (hosts, rules) = (cluster.hosts(), cluster.rules());
         rules.workloads.judge_hosts(&hosts, rules.objects()).map_err(Violation::Rule)?;
     }
@@ -299,7 +309,7 @@ pub(crate) async fn mend(cluster: &Cluster) {
     cluster.network().heal();
     for node in cluster.numbers() {
         if let Some(disk) = cluster.disk(node) {
-            disk.set_weather(crate::disk::Weather::default());
+            disk.set_weather(crate::disk::DiskFaults::default());
         }
         cluster.boot(node);
         executor::with(|core| core.clock(node, executor::NodeClock::correct));
@@ -328,10 +338,10 @@ async fn come_to_rest(cluster: &Cluster, users: &Users) -> Result<(), Violation>
     if SimRuntime::timeout(RECOVERY, users.uncordon_all()).await.is_err() {
         return Err(Violation::Stuck("nodes cannot be uncordoned".to_owned()));
     }
-    if cluster.load() == Load::Workloads {
+    if cluster.load() == WorkloadKind::Workloads {
         users.see_minutes_served().await?;
     }
-    if cluster.load() == Load::Tenants {
+    if cluster.load() == WorkloadKind::Tenants {
         // They want more than there is: nothing else comes to rest.
         users.see_fair_shares().await?;
         return users.see_autoscaler_settle(REST).await;
@@ -339,7 +349,7 @@ async fn come_to_rest(cluster: &Cluster, users: &Users) -> Result<(), Violation>
     let deadline = executor::with(|core| core.now()) + REST;
     loop {
         check(cluster)?;
-        let unrest = rest::unrest(&cluster.rules(), &cluster.hosts());
+        let unrest = convergence::unrest(&cluster.rules(), &cluster.hosts());
         let Some(unrest) =
             unrest.or_else(|| (!cluster.is_idle()).then(|| "the driver has work".to_owned()))
         else {

@@ -28,23 +28,23 @@ pub(crate) struct Seeds {
 
 impl Seeds {
     /// Chooses the fresh ones, and says which they are.
-    pub(crate) fn drawn(self) -> Drawn {
+    pub(crate) fn drawn(self) -> SelectedSeeds {
         let fresh = rand::rng().random_range(FRESH);
         if self.fresh > 0 {
             println!("fresh seeds: {fresh} to {}", fresh + self.fresh - 1);
         }
-        Drawn { seeds: self, fresh }
+        SelectedSeeds { seeds: self, fresh }
     }
 }
 
 /// Seeds of which all are known.
 #[derive(Clone, Copy)]
-pub(crate) struct Drawn {
+pub(crate) struct SelectedSeeds {
     seeds: Seeds,
     fresh: u64,
 }
 
-impl Drawn {
+impl SelectedSeeds {
     fn each(self) -> impl Iterator<Item = u64> {
         let Seeds { seeds, first, fresh, .. } = self.seeds;
         (first..first.saturating_add(seeds)).chain(self.fresh..self.fresh + fresh)

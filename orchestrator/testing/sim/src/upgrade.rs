@@ -11,18 +11,18 @@
 //! So are its pods, which run as soon as they are bound. All machines hold the store; that some say they do not vote is for the order in
 //! which they take their turns.
 
-mod judge;
-pub(crate) mod life;
+pub(crate) mod boot;
+mod checker;
+mod scenario;
 mod slots;
-mod story;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use podium_types::{OsImage, OsOrder, OsRelease, OsStatus};
 
-use slots::{Act, Slots};
+use slots::{Slots, UpgradeAction};
 
-pub(crate) use story::live;
+pub(crate) use scenario::live;
 
 /// Those with higher numbers call themselves workers.
 const VOTERS: u16 = 3;
@@ -32,12 +32,12 @@ const VOTERS: u16 = 3;
 pub(crate) struct Fleet {
     slots: BTreeMap<u16, Slots>,
     /// By version.
-    fates: BTreeMap<String, Fate>,
+    fates: BTreeMap<String, VersionFaults>,
 }
 
 /// On which machines a version does not work.
 #[derive(Clone, Debug, Default)]
-struct Fate {
+struct VersionFaults {
     /// They refuse it.
     refuse: BTreeSet<u16>,
     /// They boot it, and it never serves.
@@ -90,7 +90,7 @@ impl Fleet {
         self.slots(node).prefer_other(generation);
     }
 
-    fn follow(&mut self, node: u16, order: Option<&OsOrder>) -> (OsStatus, Act) {
+    fn follow(&mut self, node: u16, order: Option<&OsOrder>) -> (OsStatus, UpgradeAction) {
         let fate = order.and_then(|order| self.fates.get(&order.version));
         let refuses = fate.is_some_and(|fate| fate.refuse.contains(&node));
         self.slots(node).follow(order, refuses)

@@ -3,10 +3,10 @@
 //! What they do is always allowed to be refused. What they rely on is judged by the rules (a counter that is increased
 //! with a resourceVersion never loses an increment) or here (a deletion with another object's uid must not succeed).
 
-mod balancers;
-mod claims;
-mod draw;
+mod generators;
 mod limits;
+mod load_balancers;
+mod pvcs;
 pub(crate) mod tenants;
 mod workloads;
 
@@ -17,10 +17,10 @@ use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::{Value, json};
 
-use crate::access::{Access, Outcome, Request};
+use crate::api_client::{ApiClient, Outcome, Request};
 use crate::cluster::{Cluster, FIRST_CLIENT};
-use crate::executor::{self, Life};
-use crate::ledger::Violation;
+use crate::consistency::Violation;
+use crate::executor::{self, Incarnation};
 use crate::runtime::{Sleep, spawn_in};
 
 /// The namespaces that users work in; all but the first come and go.
@@ -30,14 +30,14 @@ const NAMESPACES: [&str; 3] = ["default", "blue", "green"];
 #[derive(Clone)]
 pub struct Users {
     cluster: Cluster,
-    access: Access,
+    access: ApiClient,
 }
 
 impl Users {
     /// Users at an address of their own.
     #[must_use]
     pub fn new(cluster: Cluster) -> Self {
-        let access = Access::new(cluster.clone(), FIRST_CLIENT + 1, User::admin());
+        let access = ApiClient::new(cluster.clone(), FIRST_CLIENT + 1, User::admin());
         Self { cluster, access }
     }
 
@@ -53,7 +53,7 @@ impl Users {
     /// Starts one random action.
     pub fn act(&self) {
         let users = self.clone();
-        drop(spawn_in(Life::HARNESS, async move { users.act_once().await }));
+        drop(spawn_in(Incarnation::HARNESS, async move { users.act_once().await }));
     }
 
     async fn act_once(&self) {
@@ -62,13 +62,13 @@ impl Users {
             (core.below(100), if core.one_in(3) { "default" } else { namespace })
         });
         match choice {
-            0..14 => self.apply(resources::DEPLOYMENTS, draw::deployment(namespace)).await,
+            0..14 => self.apply(resources::DEPLOYMENTS, generators::deployment(namespace)).await,
             14..30 => self.change_deployment(namespace).await,
             30..36 => self.delete_some(resources::DEPLOYMENTS, namespace).await,
-            36..44 => self.apply(resources::SERVICES, draw::service(namespace)).await,
+            36..44 => self.apply(resources::SERVICES, generators::service(namespace)).await,
             44..46 => self.unbalance(namespace).await,
             46..48 => self.delete_some(resources::SERVICES, namespace).await,
-            48..56 => self.apply(resources::PODS, draw::pod(namespace)).await,
+            48..56 => self.apply(resources::PODS, generators::pod(namespace)).await,
             56..66 => self.delete_some(resources::PODS, namespace).await,
             66..78 => self.count("default").await,
             78..81 => self.limit(namespace).await,
@@ -105,7 +105,7 @@ impl Users {
 
     async fn change_deployment(&self, namespace: &str) {
         let Some((key, _)) = self.some(&resources::DEPLOYMENTS, namespace) else { return };
-        let patch = draw::change();
+        let patch = generators::change();
         self.access.call(Request::Patch { key, part: None, patch }).await;
     }
 
@@ -115,8 +115,8 @@ impl Users {
         let request = Request::Delete {
             key,
             uid,
-            grace_seconds: draw::grace(),
-            propagation: Some(draw::propagation()),
+            grace_seconds: generators::grace(),
+            propagation: Some(generators::propagation()),
         };
         self.access.call(request).await;
     }

@@ -11,29 +11,29 @@
 //! that is no member any more begins anew with a blank disk and another id. How long machines are waited for is a tenth of what ships.
 //! How a survivor goes on when most voters are lost is [`crate::recovery`]'s.
 
-mod judge;
-pub(crate) mod life;
-mod story;
+pub(crate) mod boot;
+mod checker;
+mod scenario;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_controllers::voters::Patience;
-use podium_leader::Seats;
+use podium_controllers::voters::VoterTimeouts;
+use podium_leader::VoterManager;
 use podium_store::Member;
 
 use crate::cluster::{Cluster, SimStore};
-use crate::network::seam::node_of;
-use crate::pulse::name_of;
+use crate::heartbeat::name_of;
+use crate::network::adapter::node_of;
 
-pub(crate) use story::live;
+pub(crate) use scenario::live;
 
 /// The machines that there are. One that was lost for good comes back with a new disk when no other is left.
 pub(crate) const NODES: u16 = 9;
 /// How many of them found the cluster.
 const FOUNDERS: u16 = 3;
 
-const PATIENCE: Patience = Patience {
+const PATIENCE: VoterTimeouts = VoterTimeouts {
     away: Duration::from_secs(60),
     maintenance: Duration::from_secs(360),
     steady: Duration::from_secs(60),
@@ -41,13 +41,13 @@ const PATIENCE: Patience = Patience {
 };
 
 /// What a leader needs to choose voters.
-pub(crate) fn seats(cluster: &Cluster, store: SimStore) -> Seats {
+pub(crate) fn seats(cluster: &Cluster, store: SimStore) -> VoterManager {
     let cluster = cluster.clone();
     let id = move |name: &str| {
         let named = cluster.numbers().into_iter().find(|node| name_of(*node) == name);
         cluster.member(named.unwrap_or_default())
     };
-    Seats { electorate: store, ids: Arc::new(id), patience: PATIENCE, most: None }
+    VoterManager { electorate: store, ids: Arc::new(id), patience: PATIENCE, most: None }
 }
 
 /// The first members.

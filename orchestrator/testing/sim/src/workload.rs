@@ -16,9 +16,9 @@ use podium_store::{
 };
 
 use crate::cluster::{Cluster, FIRST_CLIENT, SimStore};
-use crate::executor::{self, Core, Life};
-use crate::ledger::Asked;
-use crate::network::{Lost, Work};
+use crate::consistency::ReadBound;
+use crate::executor::{self, Core, Incarnation};
+use crate::network::{DeliveryError, Work};
 use crate::runtime::{SimRuntime, Sleep, spawn_in};
 
 /// Few keys, so that transactions meet.
@@ -38,7 +38,7 @@ pub struct Clients {
 }
 
 /// What went wrong with one call, as the client sees it.
-enum Trouble {
+enum CallFailure {
     /// No answer, or none that says whether it happened.
     Unknown,
     /// It certainly did not happen.
@@ -66,11 +66,11 @@ impl Clients {
     }
 
     fn run(&self, action: impl Future<Output = ()> + Send + 'static) {
-        drop(spawn_in(Life::HARNESS, action));
+        drop(spawn_in(Incarnation::HARNESS, action));
     }
 
     /// Calls one member's store through the network.
-    async fn call<T, F>(&self, node: u16, work: F) -> Result<T, Trouble>
+    async fn call<T, F>(&self, node: u16, work: F) -> Result<T, CallFailure>
     where
         T: Send + 'static,
         F: Fn(SimStore) -> futures::future::BoxFuture<'static, Result<T, StoreError>>
@@ -79,19 +79,19 @@ impl Clients {
             + 'static,
     {
         let cluster = self.cluster.clone();
-        let work: Work<Result<T, Trouble>> = Arc::new(move || {
+        let work: Work<Result<T, CallFailure>> = Arc::new(move || {
             let call = cluster.store(node).map(&work);
             Box::pin(async move {
                 match call {
-                    None => Err(Trouble::Nothing),
-                    Some(call) => call.await.map_err(|error| Trouble::of(&error)),
+                    None => Err(CallFailure::Nothing),
+                    Some(call) => call.await.map_err(|error| CallFailure::of(&error)),
                 }
             })
         });
         let exchange = self.cluster.network().exchange(self.address, node, work);
         match SimRuntime::timeout(PATIENCE, exchange).await {
-            Err(_) | Ok(Err(Lost::Broken)) => Err(Trouble::Unknown),
-            Ok(Err(Lost::Refused)) => Err(Trouble::Nothing),
+            Err(_) | Ok(Err(DeliveryError::Broken)) => Err(CallFailure::Unknown),
+            Ok(Err(DeliveryError::Refused)) => Err(CallFailure::Nothing),
             Ok(Ok(answer)) => answer,
         }
     }
@@ -109,8 +109,8 @@ impl Clients {
             let node = self.choose(attempt == 0);
             match self.send(node, &transaction).await {
                 Ok(outcome) => return self.answered(node, asked, &transaction, &outcome, attempt),
-                Err(Trouble::Nothing) => {}
-                Err(Trouble::Unknown) => {
+                Err(CallFailure::Nothing) => {}
+                Err(CallFailure::Unknown) => {
                     if executor::with(|core| core.one_in(4)) {
                         return;
                     }
@@ -143,7 +143,7 @@ impl Clients {
         true
     }
 
-    async fn send(&self, node: u16, transaction: &Transaction) -> Result<Outcome, Trouble> {
+    async fn send(&self, node: u16, transaction: &Transaction) -> Result<Outcome, CallFailure> {
         let transaction = transaction.clone();
         self.call(node, move |store| {
             let transaction = transaction.clone();
@@ -155,7 +155,7 @@ impl Clients {
     fn answered(
         &self,
         node: u16,
-        asked: Asked,
+        asked: ReadBound,
         transaction: &Transaction,
         outcome: &Outcome,
         attempt: usize,
@@ -205,7 +205,7 @@ impl Clients {
             let mut ledger = self.cluster.ledger();
             if view.revision().0 != revision {
                 let what = format!("{who}: asked for {revision}, got {}", view.revision());
-                ledger.accuse(crate::ledger::Violation::Rule(what));
+                ledger.accuse(crate::consistency::Violation::Rule(what));
             }
             ledger.viewed(&who, &view);
         }
@@ -222,7 +222,7 @@ impl Clients {
     }
 }
 
-impl Trouble {
+impl CallFailure {
     fn of(error: &StoreError) -> Self {
         if error.outcome_is_unknown() { Self::Unknown } else { Self::Nothing }
     }

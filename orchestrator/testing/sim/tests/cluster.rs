@@ -1,11 +1,11 @@
 //! Whole runs: that they are repeatable, and that seeds which once failed do not fail again. Seeds at large are for the optimised
 //! simulator: `make sim-all loss-all`.
 
-use podium_sim::cluster::Load;
-use podium_sim::{Mistakes, Options, Report, run};
+use podium_sim::cluster::WorkloadKind;
+use podium_sim::{Options, PlantedBugs, Report, run};
 
-fn options(seed: u64, steps: u64, load: Load) -> Options {
-    Options { seed, steps, nodes: None, mistakes: Mistakes::none(), load: Some(load) }
+fn options(seed: u64, steps: u64, load: WorkloadKind) -> Options {
+    Options { seed, steps, nodes: None, mistakes: PlantedBugs::none(), load: Some(load) }
 }
 
 #[track_caller]
@@ -19,19 +19,25 @@ fn holds(options: Options) -> Report {
 
 #[test]
 fn one_seed_twice_gives_one_trace_and_another_seed_another() {
-    for load in [Load::Store, Load::Orchestrator, Load::Forming, Load::Voters, Load::Upgrade] {
+    for load in [
+        WorkloadKind::Store,
+        WorkloadKind::Orchestrator,
+        WorkloadKind::Forming,
+        WorkloadKind::Voters,
+        WorkloadKind::Upgrade,
+    ] {
         let first = holds(options(3, 250, load));
         let second = run(options(3, 250, load));
         assert_eq!(first.trace_hash, second.trace_hash, "{load:?}");
         assert_eq!(first.revisions, second.revisions, "{load:?}");
     }
-    let trace = |seed| run(options(seed, 250, Load::Store)).trace_hash;
+    let trace = |seed| run(options(seed, 250, WorkloadKind::Store)).trace_hash;
     assert_ne!(trace(3), trace(4));
 }
 
 #[test]
 fn usual_run_lasts_more_than_ten_virtual_minutes() {
-    let report = holds(options(1, podium_sim::USUAL_STEPS, Load::Store));
+    let report = holds(options(1, podium_sim::USUAL_STEPS, WorkloadKind::Store));
     assert!(report.virtual_time.as_secs() >= 600, "{:?}", report.virtual_time);
     assert!(report.revisions > 500, "{} transactions", report.revisions);
     assert!(report.terms > 1, "{} terms", report.terms);
@@ -39,7 +45,7 @@ fn usual_run_lasts_more_than_ten_virtual_minutes() {
 
 #[test]
 fn cluster_with_workers_lives_on_for_as_long_as_any() {
-    let options = options(2, podium_sim::USUAL_STEPS, Load::Forming);
+    let options = options(2, podium_sim::USUAL_STEPS, WorkloadKind::Forming);
     let report = holds(Options { nodes: Some(5), ..options });
     assert!(report.virtual_time >= podium_sim::USUAL_TIME, "{:?}", report.virtual_time);
     assert!(report.revisions > 200, "{} transactions", report.revisions);
@@ -53,7 +59,7 @@ fn cluster_with_workers_lives_on_for_as_long_as_any() {
 #[test]
 fn interrupted_leader_does_not_lead_on_in_its_term() {
     for seed in [21, 22, 25, 26] {
-        holds(options(seed, 600, Load::Store));
+        holds(options(seed, 600, WorkloadKind::Store));
     }
 }
 
@@ -61,20 +67,20 @@ fn interrupted_leader_does_not_lead_on_in_its_term() {
 #[test]
 fn damaged_snapshot_is_repaired_from_the_others() {
     for seed in [29, 36, 40] {
-        holds(options(seed, 1_000, Load::Store));
+        holds(options(seed, 1_000, WorkloadKind::Store));
     }
 }
 
 #[test]
 fn blank_machines_form_one_cluster_or_say_why_not() {
     for seed in 1..9 {
-        holds(options(seed, 0, Load::Forming));
+        holds(options(seed, 0, WorkloadKind::Forming));
     }
 }
 
 #[test]
 fn members_that_encrypt_and_rotate_their_keys_under_faults_lose_nothing() {
     for seed in (podium_sim::ENCRYPTED_SEEDS..).take(2) {
-        holds(options(seed, 600, Load::Store));
+        holds(options(seed, 600, WorkloadKind::Store));
     }
 }

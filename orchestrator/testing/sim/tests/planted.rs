@@ -2,10 +2,10 @@
 //!
 //! Needs the feature `planted-bugs`: `make planted`.
 
-use podium_sim::cluster::Load;
-use podium_sim::ledger::Violation;
-use podium_sim::loss::Guarantee;
-use podium_sim::{Mistakes, Options, run};
+use podium_sim::cluster::WorkloadKind;
+use podium_sim::consistency::Violation;
+use podium_sim::failover::Guarantee;
+use podium_sim::{Options, PlantedBugs, run};
 
 /// Seeds that a bug may hide from.
 const SEEDS: u64 = 40;
@@ -13,7 +13,7 @@ const SEEDS: u64 = 40;
 const SEEDS_OF_FORMING: u64 = 400;
 
 /// What has to be run for a bug to show.
-enum Story {
+enum Scenario {
     Store,
     Orchestrator,
     Workloads,
@@ -34,28 +34,28 @@ enum Story {
     Recovered,
 }
 
-impl Story {
+impl Scenario {
     fn seeds(&self) -> u64 {
         if let Self::Forming = self { SEEDS_OF_FORMING } else { SEEDS }
     }
 
     /// What a seed finds, and how to repeat it.
-    fn tell(&self, seed: u64, mistakes: Mistakes) -> Option<(Violation, String)> {
+    fn tell(&self, seed: u64, mistakes: PlantedBugs) -> Option<(Violation, String)> {
         let usual = podium_sim::USUAL_STEPS;
         let promised = |guarantee: Guarantee| {
             let violation = guarantee.holds(seed, mistakes).err()?;
             Some((violation, guarantee.repeat(seed)))
         };
         let (load, nodes, steps) = match self {
-            Self::Store => (Load::Store, 3, usual),
-            Self::Orchestrator => (Load::Orchestrator, 3, usual),
-            Self::Workloads => (Load::Workloads, 3, usual),
-            Self::Claims => (Load::Claims, 3, usual),
-            Self::Tenants => (Load::Tenants, 3, 0),
-            Self::Forming => (Load::Forming, 5, 0),
-            Self::Living => (Load::Forming, 5, usual),
-            Self::Voters => (Load::Voters, 9, usual),
-            Self::Upgrade => (Load::Upgrade, 5, usual),
+            Self::Store => (WorkloadKind::Store, 3, usual),
+            Self::Orchestrator => (WorkloadKind::Orchestrator, 3, usual),
+            Self::Workloads => (WorkloadKind::Workloads, 3, usual),
+            Self::Claims => (WorkloadKind::Claims, 3, usual),
+            Self::Tenants => (WorkloadKind::Tenants, 3, 0),
+            Self::Forming => (WorkloadKind::Forming, 5, 0),
+            Self::Living => (WorkloadKind::Forming, 5, usual),
+            Self::Voters => (WorkloadKind::Voters, 9, usual),
+            Self::Upgrade => (WorkloadKind::Upgrade, 5, usual),
             Self::Overworked => return promised(Guarantee::Work),
             Self::Recovered => return promised(Guarantee::Recovery),
         };
@@ -67,8 +67,8 @@ impl Story {
 /// A run with this bug must end in a violation that `fits` says is the bug's. The seed that found it last is tried first: it does
 /// again, unless what is simulated has changed.
 #[track_caller]
-fn found(name: &str, story: Story, last: u64, fits: impl Fn(&Violation) -> bool) {
-    let mistakes = Mistakes::named(name).unwrap_or_else(|error| panic!("{error}"));
+fn found(name: &str, story: Scenario, last: u64, fits: impl Fn(&Violation) -> bool) {
+    let mistakes = PlantedBugs::named(name).unwrap_or_else(|error| panic!("{error}"));
     let seeds = story.seeds();
     for seed in std::iter::once(last).chain(1..=seeds) {
         if let Some((violation, repeat)) = story.tell(seed, mistakes) {
@@ -89,7 +89,7 @@ macro_rules! planted {
     ($($name:ident: $story:ident $seed:literal, $fits:expr;)*) => {
         $(#[test]
         fn $name() {
-            found(stringify!($name), Story::$story, $seed, $fits);
+            found(stringify!($name), Scenario::$story, $seed, $fits);
         })*
 
         pub(crate) const TESTED: &[&str] = &[$(stringify!($name)),*];
@@ -99,7 +99,7 @@ macro_rules! planted {
 #[test]
 fn every_planted_bug_has_a_test() {
     let tested = [TESTED, extended::TESTED].concat();
-    let mut untested = Mistakes::names();
+    let mut untested = PlantedBugs::names();
     untested.retain(|name| !tested.contains(&name.as_str()));
     assert!(untested.is_empty(), "{untested:?}");
 }

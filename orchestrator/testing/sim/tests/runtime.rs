@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use openraft::rt::AsyncRuntime;
 use openraft::testing::runtime::Suite;
-use podium_sim::executor::{Executor, Life, NodeClock};
+use podium_sim::executor::{Executor, Incarnation, NodeClock};
 use podium_sim::runtime::{SimRuntime, spawn_in};
 
 #[test]
@@ -48,7 +48,7 @@ fn a_crash_drops_every_task_of_its_node_and_no_other() {
     executor.block_on(async {
         let first = podium_sim::executor::with(|core| core.boot(1, NodeClock::perfect()));
         let second = podium_sim::executor::with(|core| core.boot(2, NodeClock::perfect()));
-        let child = |life: Life| {
+        let child = |life: Incarnation| {
             spawn_in(life, async {
                 let inner = SimRuntime::spawn(async {
                     SimRuntime::sleep(Duration::from_secs(10)).await;

@@ -12,7 +12,7 @@ pub const TASKS: &str = "docs/tasks";
 
 /// A page in Markdown.
 #[derive(Debug, Default)]
-pub struct Page {
+pub struct DocPage {
     /// From the project's folder on.
     pub path: PathBuf,
     /// Where its links and pictures lead, as it writes them.
@@ -38,15 +38,15 @@ pub struct Block {
 ///
 /// # Errors
 /// There is no git, or a page cannot be read.
-pub fn all() -> anyhow::Result<Vec<Page>> {
+pub fn all() -> anyhow::Result<Vec<DocPage>> {
     let read = |path: &PathBuf| {
         let text = std::fs::read_to_string(project().join(path));
-        Ok(Page::read(path, &text.with_context(|| path.display().to_string())?))
+        Ok(DocPage::read(path, &text.with_context(|| path.display().to_string())?))
     };
     files("*.md")?.iter().map(read).collect()
 }
 
-impl Page {
+impl DocPage {
     /// The page that has this text.
     #[must_use]
     pub fn read(path: &Path, text: &str) -> Self {

@@ -1,9 +1,9 @@
 //! A node's agent, and the pod that writes and flushes.
 
-use podium_replicated_volumes::Wish;
+use podium_replicated_volumes::MountRequest;
 
-use crate::array::Task;
-use crate::world::{Node, Time, World};
+use crate::raid::Task;
+use crate::simulation::{Node, Simulation, Time};
 
 /// How long the driver lets a call wait.
 const PATIENCE: Time = 20_000;
@@ -16,10 +16,10 @@ pub(crate) struct Agent {
     /// Its pod was killed, and the volume is to be given back.
     is_leaving: bool,
     /// With its deadline.
-    pub(crate) call: Option<(Wish, Time)>,
+    pub(crate) call: Option<(MountRequest, Time)>,
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn tick_agent(&mut self, node: Node) {
         self.tick_pod(node);
         let (is_placed, knows) = (self.placed == Some(node), self.reaches_store(node));
@@ -31,11 +31,11 @@ impl World {
             Some(_) => None,
             None if agent.is_leaving || (agent.is_staged && knows && !is_placed) => {
                 (agent.has_pod, agent.is_leaving) = (false, true);
-                Some(Wish::Unmount)
+                Some(MountRequest::Unmount)
             }
             None if is_placed && knows && !agent.has_pod => {
                 agent.is_staged = true;
-                Some(Wish::Mount)
+                Some(MountRequest::Mount)
             }
             None => return,
         };
@@ -50,8 +50,10 @@ impl World {
     pub(crate) fn answer_agent(&mut self, node: Node, is_done: bool) {
         let agent = &mut self.machines[node].agent;
         match agent.call.take().filter(|_| is_done) {
-            Some((Wish::Mount, _)) => agent.has_pod = true,
-            Some((Wish::Unmount, _)) => (agent.is_staged, agent.is_leaving) = (false, false),
+            Some((MountRequest::Mount, _)) => agent.has_pod = true,
+            Some((MountRequest::Unmount, _)) => {
+                (agent.is_staged, agent.is_leaving) = (false, false)
+            }
             None => {}
         }
     }

@@ -1,6 +1,6 @@
 //! A copy's file, on a disk with a cache.
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 /// How large a volume can grow. A byte of the record is a block here, and each has a dirty bit.
 pub(crate) const BLOCKS: usize = 8;
@@ -51,7 +51,7 @@ impl File {
     }
 
     /// Each write that was not flushed is lost, kept or torn.
-    pub(crate) fn lose_power(&mut self, dice: &mut Dice) {
+    pub(crate) fn lose_power(&mut self, dice: &mut Rng) {
         for (durable, cached) in self.durable.iter_mut().zip(self.cached) {
             if *durable != cached {
                 *durable = [*durable, *durable, cached, cached | 1][dice.within(0..4) as usize];

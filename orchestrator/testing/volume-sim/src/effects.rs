@@ -1,66 +1,80 @@
-//! What `podium_disks::mirror` shows and does, on the model.
+//! What `podium_disks::replicated` shows and does, on the model.
 
-use podium_replicated_volumes::bugs::{self, Bug};
-use podium_replicated_volumes::{GateWork, Leg as SeenLeg, LegState, Observed, Open, Work};
+use podium_replicated_volumes::planted_bugs::{self, Bug};
+use podium_replicated_volumes::{
+    DiskOperation, IoHoldOperation, ObservedVolume, OpenVolume, RaidMember as ObservedMember,
+    RaidMemberState,
+};
 use podium_types::kinds::podium::replicated_volume::{CopyId, CopyOffer};
 
-use crate::array::{Array, Leg, Member, Task};
-use crate::checks::SOURCE;
 use crate::disk::{BLOCKS, File, Request};
-use crate::faults::Flaw;
-use crate::world::{Message, NAMES, Node, World};
+use crate::faults::KernelDefect;
+use crate::invariants::SOURCE;
+use crate::raid::{Array, MemberState, RaidMember, Task};
+use crate::simulation::{Message, NAMES, Node, Simulation};
 
 /// Why some work has failed.
 type Outcome = Result<(), &'static str>;
 
-impl World {
-    pub(crate) fn observe(&self, node: Node) -> Observed {
+impl Simulation {
+    pub(crate) fn observe(&self, node: Node) -> ObservedVolume {
         let machine = &self.machines[node];
         let is_working = machine.process.as_ref().is_some_and(|it| it.is_working);
-        let leg = |leg: &Leg| SeenLeg {
+        let leg = |leg: &RaidMember| ObservedMember {
             offer: leg.offer.map(|it| it.to_string()),
             connected: leg.connection.is_some(),
             state: match leg.member {
-                _ if leg.is_held => LegState::Held,
-                Member::Not if is_working => LegState::Syncing { left_bytes: 0 },
-                Member::Not => LegState::Failed,
-                Member::Seeding(block) => LegState::Seeding { left_bytes: (BLOCKS - block) as u64 },
-                Member::Behind(left) => LegState::Syncing { left_bytes: left.count_ones().into() },
-                Member::InSync => LegState::InSync,
+                _ if leg.is_held => RaidMemberState::Held,
+                MemberState::Not if is_working => RaidMemberState::Syncing { left_bytes: 0 },
+                MemberState::Not => RaidMemberState::Failed,
+                MemberState::Seeding(block) => {
+                    RaidMemberState::Seeding { left_bytes: (BLOCKS - block) as u64 }
+                }
+                MemberState::Behind(left) => {
+                    RaidMemberState::Syncing { left_bytes: left.count_ones().into() }
+                }
+                MemberState::InSync => RaidMemberState::InSync,
             },
         };
-        let open = machine.array.as_ref().map(|array| Open {
+        let open = machine.array.as_ref().map(|array| OpenVolume {
             width: array.width,
             bytes: array.size,
             mounted: array.is_mounted,
             legs: array.legs.iter().map(|(id, it)| (*id, leg(it))).collect(),
         });
         let bytes = machine.file.as_ref().filter(|it| it.is_linked).map(|it| it.size);
-        Observed { bytes, offer: bytes.and(machine.offer).map(|it| it.to_string()), open }
+        ObservedVolume { bytes, offer: bytes.and(machine.offer).map(|it| it.to_string()), open }
     }
 
-    pub(crate) fn work(&mut self, node: Node, work: Work) {
+    pub(crate) fn work(&mut self, node: Node, work: DiskOperation) {
         let is_mounted = self.array(node).map(|it| it.is_mounted);
         let outcome = match &work {
-            Work::Make { bytes, source, .. } => self.make(node, *bytes, source),
-            Work::Enlarge(bytes) => self.file(node).map(|it| it.size = it.size.max(*bytes)),
-            Work::Erase => self.erase(node),
-            Work::Offer => self.offer(node),
-            Work::Fence => self.fence(node),
-            Work::Open { own, width } => self.open(node, *own, *width),
-            Work::CopyOut { name, .. } if is_mounted != Some(true) => self.copy_out(node, name),
-            Work::Join { leg, offer, .. } => match self.lay(node, *leg, offer.as_ref()) {
+            DiskOperation::Make { bytes, source, .. } => self.make(node, *bytes, source),
+            DiskOperation::Enlarge(bytes) => {
+                self.file(node).map(|it| it.size = it.size.max(*bytes))
+            }
+            DiskOperation::Erase => self.erase(node),
+            DiskOperation::Offer => self.offer(node),
+            DiskOperation::Fence => self.fence(node),
+            DiskOperation::Open { own, width } => self.open(node, *own, *width),
+            DiskOperation::CopyOut { name, .. } if is_mounted != Some(true) => {
+                self.copy_out(node, name)
+            }
+            DiskOperation::Join { leg, offer, .. } => match self.lay(node, *leg, offer.as_ref()) {
                 Ok(()) => return self.pass_gates(node, work),
                 failed => failed,
             },
             _ if is_mounted.is_some() => return self.pass_gates(node, work),
-            Work::Close | Work::Unmount | Work::Thaw | Work::Freeze => Ok(()),
+            DiskOperation::Close
+            | DiskOperation::Unmount
+            | DiskOperation::Thaw
+            | DiskOperation::Freeze => Ok(()),
             _ => Err("it is closed"),
         };
         self.worked(node, outcome);
     }
 
-    fn pass_gates(&mut self, node: Node, work: Work) {
+    fn pass_gates(&mut self, node: Node, work: DiskOperation) {
         if let Some(process) = &self.machines[node].process {
             self.enqueue(node, Task::Work(process.id, work));
         }
@@ -75,47 +89,57 @@ impl World {
     }
 
     /// The rest of some work, when the legs have answered `value` or are given up.
-    pub(crate) fn finish_work(&mut self, node: Node, process: u64, work: Work, value: Option<u64>) {
-        let forgets = self.flaw == Some(Flaw::OwnBitsForgotten);
-        let trusts_seed = self.flaw == Some(Flaw::SeedWithoutRecovery);
+    pub(crate) fn finish_work(
+        &mut self,
+        node: Node,
+        process: u64,
+        work: DiskOperation,
+        value: Option<u64>,
+    ) {
+        let forgets = self.flaw == Some(KernelDefect::OwnBitsForgotten);
+        let trusts_seed = self.flaw == Some(KernelDefect::SeedWithoutRecovery);
         let sizes = self.machines.each_ref().map(|it| it.file.as_ref().map_or(0, |it| it.size));
         let machine = &mut self.machines[node];
         let runs = machine.process.as_ref().is_some_and(|it| it.id == process);
         let Some(array) = machine.array.as_mut().filter(|_| runs) else { return };
-        let is_well = array.legs.values().all(|it| it.member == Member::InSync && !it.is_held);
+        let is_well = array.legs.values().all(|it| it.member == MemberState::InSync && !it.is_held);
         let mut outcome = Ok(());
         match (work, value) {
-            (Work::Close | Work::Unmount, _) if machine.agent.has_pod => {
+            (DiskOperation::Close | DiskOperation::Unmount, _) if machine.agent.has_pod => {
                 outcome = Err("it is busy");
             }
-            (Work::Close, _) => {
+            (DiskOperation::Close, _) => {
                 array.is_mounted = false;
-                array.legs.values_mut().for_each(|leg| leg.member = Member::Not);
+                array.legs.values_mut().for_each(|leg| leg.member = MemberState::Not);
                 return self.tell(20, node, Message::TakeDown);
             }
-            (Work::Unmount, _) => array.is_mounted = false,
-            (Work::Thaw, _) => array.is_frozen = false,
+            (DiskOperation::Unmount, _) => array.is_mounted = false,
+            (DiskOperation::Thaw, _) => array.is_frozen = false,
             (_, None) => outcome = Err("no copy answers"),
-            (Work::Mount, _) => array.is_mounted = true,
-            (Work::Freeze, _) => array.is_frozen = true,
-            (Work::CopyOut { name, .. }, _) => outcome = self.copy_out(node, &name),
-            (Work::Join { leg, whole: true, .. }, _) => {
-                array.legs.entry(leg).and_modify(|leg| leg.member = Member::Seeding(0));
+            (DiskOperation::Mount, _) => array.is_mounted = true,
+            (DiskOperation::Freeze, _) => array.is_frozen = true,
+            (DiskOperation::CopyOut { name, .. }, _) => outcome = self.copy_out(node, &name),
+            (DiskOperation::Join { leg, whole: true, .. }, _) => {
+                array.legs.entry(leg).and_modify(|leg| leg.member = MemberState::Seeding(0));
                 self.count("whole resyncs");
             }
-            (Work::Join { leg, .. }, Some(bits)) => {
+            (DiskOperation::Join { leg, .. }, Some(bits)) => {
                 array.bits |= if forgets { 0 } else { bits as u8 };
                 array.recover(leg, array.bits);
                 self.count("partial resyncs");
             }
-            (Work::Seed(id), _) => match array.legs.get_mut(&id).map(|leg| &mut leg.member) {
-                Some(Member::Seeding(block)) if *block as u64 + 1 < array.size => *block += 1,
-                _ => array.recover(id, if trusts_seed { 0 } else { array.bits }),
-            },
-            (Work::SetWidth(width), _) if is_well && array.legs.len() <= width => {
+            (DiskOperation::Seed(id), _) => {
+                match array.legs.get_mut(&id).map(|leg| &mut leg.member) {
+                    Some(MemberState::Seeding(block)) if *block as u64 + 1 < array.size => {
+                        *block += 1
+                    }
+                    _ => array.recover(id, if trusts_seed { 0 } else { array.bits }),
+                }
+            }
+            (DiskOperation::SetWidth(width), _) if is_well && array.legs.len() <= width => {
                 array.width = width;
             }
-            (Work::Grow(size), _)
+            (DiskOperation::Grow(size), _)
                 if is_well && array.legs.values().all(|it| sizes[it.node] >= size) =>
             {
                 array.size = array.size.max(size);
@@ -131,10 +155,10 @@ impl World {
         self.worked(node, Ok(()));
     }
 
-    pub(crate) fn work_on_gate(&mut self, node: Node, work: GateWork) {
+    pub(crate) fn work_on_gate(&mut self, node: Node, work: IoHoldOperation) {
         let mut is_done = true;
         match work {
-            GateWork::Heal(id, offer) => {
+            IoHoldOperation::Heal(id, offer) => {
                 let (target, offer) = place(&offer);
                 let has_leg = self.array(node).is_some_and(|it| it.legs.contains_key(&id));
                 is_done = has_leg && self.answers(node, target, offer);
@@ -143,18 +167,18 @@ impl World {
                     self.lead_to(node, id, offer);
                 }
             }
-            GateWork::GiveUp(id) => {
+            IoHoldOperation::GiveUp(id) => {
                 self.count("legs given up");
                 self.give_up(node, id);
             }
-            GateWork::Kill(_) => self.kill_pod(node),
+            IoHoldOperation::Kill(_) => self.kill_pod(node),
             // One after the other, and the own one last: the worst order.
-            GateWork::Abandon => {
+            IoHoldOperation::Abandon => {
                 let legs = self.array(node).into_iter().flat_map(|it| &it.legs);
                 if let Some((&id, _)) = legs.max_by_key(|(_, leg)| leg.offer.is_some()) {
                     self.give_up(node, id);
                     let delay = self.delay(100);
-                    return self.tell(delay, node, Message::Gate(GateWork::Abandon));
+                    return self.tell(delay, node, Message::Gate(IoHoldOperation::Abandon));
                 }
             }
         }
@@ -217,7 +241,7 @@ impl World {
     }
 
     fn open(&mut self, node: Node, own: CopyId, width: usize) -> Outcome {
-        if !bugs::active(Bug::OpenUnfenced) {
+        if !planted_bugs::active(Bug::OpenUnfenced) {
             self.fence(node)?;
         }
         let (size, bits) = self.file(node).map(|it| (it.size, it.bits))?;
@@ -225,7 +249,7 @@ impl World {
         let generation = self.promises.generation;
         self.machines[node].array =
             Some(Array { generation, size, width, bits, ..Array::default() });
-        self.add_leg(node, own, (node, None), Member::InSync);
+        self.add_leg(node, own, (node, None), MemberState::InSync);
         self.count("opens");
         Ok(())
     }
@@ -244,13 +268,14 @@ impl World {
         if !self.answers(node, target, offer) {
             return Err("it cannot be reached");
         }
-        self.add_leg(node, id, (target, offer), Member::Not);
+        self.add_leg(node, id, (target, offer), MemberState::Not);
         Ok(())
     }
 
-    fn add_leg(&mut self, node: Node, id: CopyId, at: (Node, Option<u64>), member: Member) {
+    fn add_leg(&mut self, node: Node, id: CopyId, at: (Node, Option<u64>), member: MemberState) {
         let (connection, heard_at) = (Some(self.number()), self.now);
-        let leg = Leg { node: at.0, offer: at.1, connection, heard_at, is_held: false, member };
+        let leg =
+            RaidMember { node: at.0, offer: at.1, connection, heard_at, is_held: false, member };
         self.array(node).map(|array| array.legs.insert(id, leg));
     }
 

@@ -1,7 +1,7 @@
 //! What goes wrong, and the course of one seed.
 
 use crate::agent::Agent;
-use crate::world::{Event, NAMES, Node, Time, World};
+use crate::simulation::{Event, NAMES, Node, Simulation, Time};
 
 /// How long things go wrong.
 const STORM: Time = 90_000;
@@ -30,9 +30,9 @@ pub(crate) enum Fault {
     NoQuorum,
 }
 
-/// A kernel that is not as `podium_disks::mirror` makes it: traps that the model must show, too.
+/// A kernel that is not as `podium_disks::replicated` makes it: traps that the model must show, too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub(crate) enum KernelDefect {
     /// md goes on without a leg that fails.
     NoGates,
     /// A broken connection is made again to the same offer.
@@ -47,7 +47,7 @@ pub(crate) enum Flaw {
 
 /// Until when what is wrong with a machine.
 #[derive(Default)]
-pub(crate) struct Harms {
+pub(crate) struct ActiveFaults {
     pub(crate) is_off: bool,
     pub(crate) paused_until: Time,
     pub(crate) cut_until: Time,
@@ -58,7 +58,7 @@ pub(crate) struct Harms {
     away: (Time, Time),
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn live(&mut self) {
         self.store.is_moody = !self.dice.one_in(4);
         // Each seed has its own mix: a fault that is always there hides what only shows without it.

@@ -8,9 +8,9 @@ use podium_types::kinds::podium::replicated_volume::{
     SnapshotOrder, SnapshotPhase, transition,
 };
 
-use crate::checks::SOURCE;
 use crate::disk::{BLOCKS, File};
-use crate::world::{NAMES, Node, World};
+use crate::invariants::SOURCE;
+use crate::simulation::{NAMES, Node, Simulation};
 
 const FIRST_SIZE: u64 = 5;
 
@@ -25,7 +25,7 @@ fn add_copy(spec: &mut ReplicatedVolumeSpec) {
     spec.copies.push(CopyOrder { id: spec.last_copy, node_name, ..CopyOrder::default() });
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn order_volume(&mut self, copies: Option<u32>) {
         let replicas = copies.unwrap_or_else(|| self.dice.within(2..4) as u32);
         let mut spec = ReplicatedVolumeSpec { bytes: FIRST_SIZE, replicas, ..Default::default() };

@@ -1,6 +1,6 @@
 //! One replicated volume under all faults, block by block, from one seed.
 //!
-//! What runs is what ships: each node's [`podium_replicated_volumes::Keeper`], and the API's rule for changes of the record. Modelled are the
+//! What runs is what ships: each node's [`podium_replicated_volumes::VolumeReconciler`], and the API's rule for changes of the record. Modelled are the
 //! kernel (gates, md and its dirty bits, offers), disks with a cache that a power cut loses or tears, a network that delivers late, a
 //! store that loses answers and commits late, and a leader and an agent that are more careless than the real ones: the pod is moved
 //! to any node with a copy at any time.
@@ -19,21 +19,21 @@
 //! Not modelled: more than one request under way in md, errors that pass a gate, a disk that forgets its cache when a flush fails.
 
 mod agent;
-mod array;
-mod checks;
-mod dice;
 mod disk;
 mod effects;
 mod faults;
+mod invariants;
 mod leader;
+mod raid;
+mod rng;
+mod simulation;
 mod store;
 #[cfg(test)]
 mod tests;
-mod world;
 
 use std::collections::BTreeMap;
 
-use world::World;
+use simulation::Simulation;
 
 /// What came of one seed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Report {
 /// Lives through one seed.
 #[must_use]
 pub fn run(seed: u64, traced: bool) -> Report {
-    let mut world = World::new(seed, None);
+    let mut world = Simulation::new(seed, None);
     world.is_traced = traced;
     world.live();
     world.report

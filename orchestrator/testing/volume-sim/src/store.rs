@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use podium_replicated_volumes::bugs::{self, Bug};
-use podium_replicated_volumes::{Call, Record, Timings};
+use podium_replicated_volumes::planted_bugs::{self, Bug};
+use podium_replicated_volumes::{Record, StoreCall, Timings};
 use podium_types::kinds::podium::replicated_volume::{
     ReplicatedVolume, ReplicatedVolumeStatus, transition,
 };
 
-use crate::world::{Event, Message, NAMES, Node, Time, World};
+use crate::simulation::{Event, Message, NAMES, Node, Simulation, Time};
 
 /// See the module.
 #[derive(Default)]
@@ -37,13 +37,13 @@ impl Store {
     }
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn reaches_store(&self, node: Node) -> bool {
         let harms = &self.machines[node].harms;
         self.now >= self.store.lacks_quorum_until.max(harms.cut_until).max(harms.deaf_until)
     }
 
-    pub(crate) fn call(&mut self, node: Node, call: Call) {
+    pub(crate) fn call(&mut self, node: Node, call: StoreCall) {
         let number = self.number();
         let Some(process) = &mut self.machines[node].process else { return };
         process.call = Some(number);
@@ -58,11 +58,11 @@ impl World {
         self.after(delay, node, Event::Call { process, number, call });
     }
 
-    pub(crate) fn serve_call(&mut self, node: Node, process: u64, number: u64, call: Call) {
+    pub(crate) fn serve_call(&mut self, node: Node, process: u64, number: u64, call: StoreCall) {
         if self.now < self.store.lacks_quorum_until {
             return;
         }
-        if let Call::Commit(on, status) = call
+        if let StoreCall::Commit(on, status) = call
             && on.revision == self.store.revision()
         {
             self.commit(node, status);
@@ -80,7 +80,7 @@ impl World {
         self.trace(node, || format!("commits {}", summary(&status)));
         if let Err(why) = transition::check_record(&old, NAMES[node], &status) {
             self.store.illegal += 1;
-            if !Bug::ALL.iter().any(|bug| bugs::active(*bug)) {
+            if !Bug::ALL.iter().any(|bug| planted_bugs::active(*bug)) {
                 return self.violate(format!("an illegal commit: {} {why}", NAMES[node]));
             }
         }

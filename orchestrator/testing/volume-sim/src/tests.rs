@@ -1,5 +1,5 @@
 mod planted;
-mod stories;
+mod scenarios;
 
 use std::collections::BTreeMap;
 

@@ -22,9 +22,9 @@ use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::Firmware;
 use podium_qemu_tests::scenario::{Rig, blank, podium, project};
 
-type Story = (&'static str, fn(&Metal) -> anyhow::Result<()>);
+type MetalScenario = (&'static str, fn(&Metal) -> anyhow::Result<()>);
 
-const STORIES: [Story; 7] = [
+const STORIES: [MetalScenario; 7] = [
     ("sizes", hardware::both_images_are_weighed),
     ("installs", hardware::media_install_it),
     ("fetches", hardware::configs_come_from_disks_and_servers),

@@ -34,10 +34,10 @@ use podium_local_cluster::layout::Layout;
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::docs;
 
-type Part = fn(&mut Bench) -> anyhow::Result<String>;
+type Benchmark = fn(&mut Bench) -> anyhow::Result<String>;
 
 /// In the order of the page.
-const PARTS: [(&str, Part); 14] = [
+const PARTS: [(&str, Benchmark); 14] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", single_node::measure),

@@ -12,16 +12,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, ensure};
-use podium_init::slots::Tries;
+use podium_init::slots::BootCounter;
 use podium_local_cluster::boot::{Firmware, OsImage};
-use podium_local_cluster::links::{End, LinkFault, Path, machine_name};
+use podium_local_cluster::links::{LinkEnd, LinkFault, Path, machine_name};
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{BOOT_LIMIT, PATIENCE, blank, image};
 use podium_qemu_tests::state_partition::fill;
-use podium_qemu_tests::versions::{MACHINES, Original};
+use podium_qemu_tests::versions::{BaseImage, MACHINES};
 use serde_json::{Value, json};
 
-use cases::{Around, Case};
+use cases::{Case, ExtraFault};
 
 /// From the end of the last try.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -55,7 +55,7 @@ struct Outcome {
 
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     let Arguments { first, cases } = arguments;
-    let original = Original::read(&OsImage::open(&image()?)?)?;
+    let original = BaseImage::read(&OsImage::open(&image()?)?)?;
     let all = cases::all(&original)?;
     let cases = cases.unwrap_or(all.len());
     let numbers = Mutex::new((first..first + cases).map(|number| number % all.len()));
@@ -82,7 +82,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn try_case(number: usize, case: &Case, original: &Original) -> anyhow::Result<()> {
+fn try_case(number: usize, case: &Case, original: &BaseImage) -> anyhow::Result<()> {
     let mut cluster = Cluster::prepare(&options(case, &format!("faults-{number}"))?)?;
     let Outcome { why, back } =
         falls_back(case, original, &mut cluster).with_context(|| cluster.consoles())?;
@@ -100,7 +100,7 @@ fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
         adjust: |config| config.timings = None,
         ..blank(name)?
     };
-    if case.around == Around::CableIsCut {
+    if case.around == ExtraFault::CableIsCut {
         (options.machines, options.expect) = (2, Some(1));
         options.adjust = |config| config.cluster.voters = Some(1);
         // Alone it would form a cluster of its own.
@@ -114,7 +114,7 @@ fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
 }
 
 /// Has the last machine of the cluster try a version.
-fn falls_back(case: &Case, original: &Original, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
+fn falls_back(case: &Case, original: &BaseImage, cluster: &mut Cluster) -> anyhow::Result<Outcome> {
     let (good, bad) = (original.version, original.next());
     let mut image = case.image(original)?;
     cluster.power_on()?;
@@ -123,16 +123,17 @@ fn falls_back(case: &Case, original: &Original, cluster: &mut Cluster) -> anyhow
     cluster.api()?.session()?.request("POST", CONFIG_MAPS, &written)?.json()?;
 
     let machine = cluster.machine_count() - 1;
-    let to_voter = Path { from: End::Machine(machine), to: Some(End::Machine(0)), one_way: false };
+    let to_voter =
+        Path { from: LinkEnd::Machine(machine), to: Some(LinkEnd::Machine(0)), one_way: false };
     ensure!(cluster.machine(machine).shut_down(PATIENCE)?, "the power button does nothing");
     match case.around {
-        Around::Nothing => {}
-        Around::FileIsCutOff => image.truncate(image.len() / 2),
-        Around::StateIsFull => fill(&cluster.machine(machine).disk())?,
-        Around::CableIsCut => cluster.change_links(&LinkFault::Cut(to_voter))?,
+        ExtraFault::Nothing => {}
+        ExtraFault::FileIsCutOff => image.truncate(image.len() / 2),
+        ExtraFault::StateIsFull => fill(&cluster.machine(machine).disk())?,
+        ExtraFault::CableIsCut => cluster.change_links(&LinkFault::Cut(to_voter))?,
     }
     let vm = cluster.machine(machine);
-    vm.put(bad, &image, Tries { left: case.tries, done: 0 })?;
+    vm.put(bad, &image, BootCounter { left: case.tries, done: 0 })?;
     vm.bless(good)?;
     let switched_on = SystemTime::now();
     vm.power_on()?;
@@ -141,7 +142,7 @@ fn falls_back(case: &Case, original: &Original, cluster: &mut Cluster) -> anyhow
         TRY * cluster.accelerator().0.timings_factor() * u32::from(case.tries) + DRIVER_TIMEOUT;
     let old_runs = format!("{good} is blessed; {bad} does not run: ");
     wait_for(cluster, machine, &old_runs, &format!("version {bad} is blessed"), limit)?;
-    if case.around == Around::CableIsCut {
+    if case.around == ExtraFault::CableIsCut {
         cluster.change_links(&LinkFault::Heal(Some(to_voter)))?;
     }
     let last_try = cluster.machine(machine).resets()?.last().copied().unwrap_or(switched_on);

@@ -20,11 +20,11 @@ use clap::builder::PossibleValue;
 use podium_local_cluster::debian;
 use podium_qemu_tests::scenario::project;
 
-use program::{Built, Program, Variable};
+use program::{BuildArtifacts, Program, Variable};
 use progress::{Finding, Progress};
 
 /// Cases of one kind.
-struct Campaign {
+struct Suite {
     name: &'static str,
     /// What one case is, for the page.
     case: &'static str,
@@ -35,239 +35,239 @@ struct Campaign {
     program: Program,
 }
 
-const CAMPAIGNS: [Campaign; 34] = [
-    Campaign {
+const CAMPAIGNS: [Suite; 34] = [
+    Suite {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
         round: 1,
         share: 3,
         program: Program::Make("long"),
     },
-    Campaign {
+    Suite {
         name: "seeds",
         case: "a simulated cluster that lives for ten minutes and more under faults",
         round: 500,
         share: 3,
         program: Program::Simulator(&["run"]),
     },
-    Campaign {
+    Suite {
         name: "voters",
         case: "a simulated cluster whose machines are lost for good, now and then most of them at once, and others come",
         round: 500,
         share: 2,
         program: Program::Simulator(&["run", "--load", "voters"]),
     },
-    Campaign {
+    Suite {
         name: "workloads",
         case: "a simulated cluster with StatefulSets, DaemonSets, Jobs and CronJobs under faults",
         round: 50,
         share: 2,
         program: Program::Simulator(&["run", "--load", "workloads"]),
     },
-    Campaign {
+    Suite {
         name: "claims",
         case: "a simulated cluster with claims, volumes and their drivers under faults",
         round: 50,
         share: 2,
         program: Program::Simulator(&["run", "--load", "claims"]),
     },
-    Campaign {
+    Suite {
         name: "tenants",
         case: "a simulated cluster with three tenants that ask for too much, and an autoscaler, under faults",
         round: 20,
         share: 1,
         program: Program::Simulator(&["run", "--load", "tenants"]),
     },
-    Campaign {
+    Suite {
         name: "upgrades",
         case: "a simulated cluster that is brought from one version to another, of which some do not work",
         round: 500,
         share: 2,
         program: Program::Simulator(&["run", "--load", "upgrade"]),
     },
-    Campaign {
+    Suite {
         name: "losses",
         case: "a simulated cluster that loses machines, for each of the guarantees",
         round: 500,
         share: 1,
         program: Program::Simulator(&["loss"]),
     },
-    Campaign {
+    Suite {
         name: "mirrors",
         case: "a simulated replicated volume, block by block, under all faults",
         round: 10_000,
         share: 1,
         program: Program::Simulator(&["volumes"]),
     },
-    Campaign {
+    Suite {
         name: "cuts",
         case: "a machine whose power and disk cache are cut twenty times under writes",
         round: 1,
         share: 2,
         program: Program::Test("vm", "power_loss::", Variable::First("PODIUM_SEED")),
     },
-    Campaign {
+    Suite {
         name: "withdrawal",
         case: "a pod that is replaced, by an update, a drain or a leader's reboot, under clients that never try again",
         round: 500,
         share: 2,
         program: Program::Test("vm", "endpoint_draining::", Variable::Cases("PODIUM_PODS")),
     },
-    Campaign {
+    Suite {
         name: "policies",
         case: "NetworkPolicies drawn by chance, and all pairs of pods on two nodes tried against a model of them",
         round: 500,
         share: 1,
         program: Program::Test("packets", "", Variable::Cases("PODIUM_MATRICES")),
     },
-    Campaign {
+    Suite {
         name: "turnover",
         case: "five machines of which any two are off, each is destroyed, and then three at once",
         round: 1,
         share: 1,
         program: Program::Suite("node-replacement"),
     },
-    Campaign {
+    Suite {
         name: "rollout",
         case: "three machines that go to the next version, under clients of the API and of a Service",
         round: 1,
         share: 1,
         program: Program::Suite("rolling-upgrade"),
     },
-    Campaign {
+    Suite {
         name: "setbacks",
         case: "in turn: a bad version that is offered to five machines, an upgrade whose leader loses its power at each step, and one that leaves a version out",
         round: 1,
         share: 1,
         program: Program::Numbered("failed-upgrades"),
     },
-    Campaign {
+    Suite {
         name: "faults",
         case: "a machine that tries a version which does not serve, for one of fifteen reasons or because a phase of its boot hangs",
         round: 11,
         share: 2,
         program: Program::Numbered("boot-assessment"),
     },
-    Campaign {
+    Suite {
         name: "upgrade-cuts",
         case: "an upgrade that is cut off after one of its writes or flushes",
         round: 500,
         share: 2,
         program: Program::Numbered("upgrade-power-loss"),
     },
-    Campaign {
+    Suite {
         name: "attack",
         case: "three machines, and pods that take all they can get",
         round: 1,
         share: 1,
         program: Program::Suite("isolation"),
     },
-    Campaign {
+    Suite {
         name: "clients",
         case: "all that kubectl of four versions, helm of two, and programs in three languages do in their first hour",
         round: 1,
         share: 1,
         program: Program::Suite("clients"),
     },
-    Campaign {
+    Suite {
         name: "operators",
         case: "an operator made with kopf and one made with kube, in pods, while the leader dies and their machine is drained",
         round: 1,
         share: 1,
         program: Program::Suite("operators"),
     },
-    Campaign {
+    Suite {
         name: "extensions",
         case: "an operator with a kind of two versions and three webhooks, while it renews its certificate, is upgraded, and the cluster is",
         round: 1,
         share: 1,
         program: Program::Suite("extensions"),
     },
-    Campaign {
+    Suite {
         name: "autoscaling",
         case: "a web service whose load doubles and halves",
         round: 1,
         share: 1,
         program: Program::Suite("autoscaling"),
     },
-    Campaign {
+    Suite {
         name: "tutorials",
         case: "a guestbook, a replicated database, a log shipper and a Job, from manifests that others have written",
         round: 1,
         share: 1,
         program: Program::Suite("tutorials"),
     },
-    Campaign {
+    Suite {
         name: "pages",
         case: "the commands of all task pages, typed as they stand",
         round: 1,
         share: 1,
         program: Program::Suite("docs"),
     },
-    Campaign {
+    Suite {
         name: "troubles",
         case: "fifteen faults in a running cluster, and what `podium why` and the page say of each",
         round: 1,
         share: 1,
         program: Program::Suite("diagnostics"),
     },
-    Campaign {
+    Suite {
         name: "page",
         case: "the web page in Chromium: signing in, a rollout watched, a log followed, a dead machine seen",
         round: 1,
         share: 1,
         program: Program::Suite("dashboard"),
     },
-    Campaign {
+    Suite {
         name: "traffic",
         case: "subnets, NAT and a hidden MTU; addresses that move; policies and the gateway under load",
         round: 1,
         share: 1,
         program: Program::Suite("traffic"),
     },
-    Campaign {
+    Suite {
         name: "disks",
         case: "a database under power cuts; an NFS server that goes and comes; a CSI driver whose node dies",
         round: 1,
         share: 1,
         program: Program::Suite("volumes"),
     },
-    Campaign {
+    Suite {
         name: "replicated",
         case: "replicated volumes under broken disks, short memory, shutdowns and deaths during a resync; growing, snapshots, rebuilding",
         round: 1,
         share: 1,
         program: Program::Suite("replicated-volumes"),
     },
-    Campaign {
+    Suite {
         name: "failovers",
         case: "PostgreSQL on a replicated volume loses its machine under a checking writer: cable, pause, power, or both copies' power",
         round: 4,
         share: 3,
         program: Program::Numbered("volume-failover"),
     },
-    Campaign {
+    Suite {
         name: "years",
         case: "backups, joining and keys: all replaced under load, machines lost or stolen, and five years on the rig's clock",
         round: 1,
         share: 1,
         program: Program::Suite("operations"),
     },
-    Campaign {
+    Suite {
         name: "metal",
         case: "machines that are installed from media and over the network, given twenty bad configs, and booted securely",
         round: 1,
         share: 1,
         program: Program::Suite("bare-metal"),
     },
-    Campaign {
+    Suite {
         name: "soak",
         case: "a minute of three members under a hundred changes a second and faults, in unbroken runs of two hours in which nothing may grow",
         round: 120,
         share: 0,
         program: Program::Make("soak"),
     },
-    Campaign {
+    Suite {
         name: "fuzz",
         case: "a minute of libFuzzer for one of the parsers of bytes from outside, each in its turn",
         round: 1,
@@ -286,7 +286,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_delimiter = ',', value_parser = CAMPAIGNS.map(|it| PossibleValue::new(it.name).aliases(it.program.subcommand())))]
     only: Vec<String>,
     #[command(flatten)]
-    built: Built,
+    built: BuildArtifacts,
     /// Where it is written how far the campaigns are.
     #[arg(long, default_value = ".podium/campaigns.json")]
     progress: PathBuf,
@@ -338,7 +338,7 @@ fn is_named(names: &[String], campaign: usize) -> bool {
 /// One round; what it found, if it found something.
 fn run_round(
     arguments: &Arguments,
-    campaign: &Campaign,
+    campaign: &Suite,
     first: u64,
 ) -> anyhow::Result<Option<Finding>> {
     let mut command = campaign.program.command(&arguments.built, first, campaign.round)?;

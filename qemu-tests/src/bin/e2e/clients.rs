@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, ensure};
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::client_compat::{
-    Client, HELM, KUBECTL, Language, Listening, STEPS, Table, files, side_by_side,
+    Client, HELM, KUBECTL, Language, ListeningCommand, STEPS, Table, files, side_by_side,
 };
 use podium_qemu_tests::docs;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, frozen, http_get, project};
@@ -19,10 +19,10 @@ use podium_qemu_tests::tools::Tool;
 const VERSIONS: [u32; 4] = [31, 33, 35, 37];
 
 /// A command, and what tells that it does what it should, and after how long.
-type Lasting = (&'static str, fn(&Client) -> anyhow::Result<Duration>);
+type LongRunningCommand = (&'static str, fn(&Client) -> anyhow::Result<Duration>);
 
 /// What goes on until it is ended.
-const LISTENING: [Lasting; 2] = [
+const LISTENING: [LongRunningCommand; 2] = [
     ("port-forward deployment/web :8080", |client| {
         let (started, namespace) = (Instant::now(), format!("{}-ports", client.namespace));
         client.tool.run(&["create", "namespace", &namespace])?;
@@ -30,7 +30,8 @@ const LISTENING: [Lasting; 2] = [
         client.tool.run(&["--namespace", &namespace, "apply", "-f", &web])?;
         let wait = ["--namespace", &namespace, "rollout", "status", "deployment/web", POD_LIMIT];
         client.tool.run(&wait)?;
-        let forward = Listening::port_forward(&client.tool, &namespace, "deployment/web", 8080)?;
+        let forward =
+            ListeningCommand::port_forward(&client.tool, &namespace, "deployment/web", 8080)?;
         let answer = http_get(forward.address()?, "/nothing")?;
         ensure!(answer.contains("404"), "{answer}");
         client.tool.run(&["delete", "namespace", &namespace, POD_LIMIT])?;
@@ -38,7 +39,7 @@ const LISTENING: [Lasting; 2] = [
     }),
     ("proxy --port=0", |client| {
         let started = Instant::now();
-        let proxy = Listening::proxy(&client.tool, "--port=0")?;
+        let proxy = ListeningCommand::proxy(&client.tool, "--port=0")?;
         let answer = http_get(proxy.address()?, "/api")?;
         ensure!(answer.contains("APIVersions"), "{answer}");
         Ok(started.elapsed())
@@ -60,7 +61,7 @@ pub(crate) struct Arguments {
 }
 
 /// Where the cluster is, and what is kept for the next time.
-struct Place<'a> {
+struct TestEnv<'a> {
     kubeconfig: &'a Path,
     cache: &'a Path,
     node: &'a str,
@@ -71,14 +72,14 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     let (tables, page) = match &arguments.kubeconfig {
         Some(kubeconfig) => {
             let cache = root.join("cache");
-            let place = Place { kubeconfig, cache: &cache, node: &arguments.node };
+            let place = TestEnv { kubeconfig, cache: &cache, node: &arguments.node };
             (all(&place)?, arguments.page)
         }
         None => {
             let rig = Rig::thaw(&frozen("clients")?, 1)?;
             let layout = rig.cluster.layout();
             let (kubeconfig, cache) = (layout.kubeconfig(), layout.cache());
-            let place = Place { kubeconfig: &kubeconfig, cache: &cache, node: &machine_name(0) };
+            let place = TestEnv { kubeconfig: &kubeconfig, cache: &cache, node: &machine_name(0) };
             let page = arguments.page.unwrap_or_else(|| project().join("docs/clients.md"));
             (all(&place)?, Some(page))
         }
@@ -95,7 +96,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn all(place: &Place<'_>) -> anyhow::Result<Vec<Table>> {
+fn all(place: &TestEnv<'_>) -> anyhow::Result<Vec<Table>> {
     let newest = VERSIONS[VERSIONS.len() - 1];
     let admin = Tool::kubectl(place.cache, newest, place.kubeconfig)?;
     let room = |namespace: &str| admin.run(&["create", "namespace", namespace]).map(drop);

@@ -14,8 +14,8 @@ use podium_qemu_tests::docs;
 use podium_qemu_tests::scenario::project;
 use serde_json::Value;
 
-use cases::{Act, CASES, Case};
-use environment::Stage;
+use cases::{CASES, Case, FaultAction};
+use environment::Fixture;
 
 const TROUBLES: &str = "/apis/podium.dev/v1/troubles";
 /// What is promised with real timings. Later is told and is no failure, as the host may be busy…
@@ -37,14 +37,14 @@ pub(crate) struct Arguments {
 }
 
 /// What was said of a fault, and how long after it was put in.
-struct Told {
+struct Diagnosis {
     trouble: Value,
     after: Duration,
 }
 
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     let chosen = choose(&arguments.cases)?;
-    let mut stage = Stage::boot(arguments.real_timings)?;
+    let mut stage = Fixture::boot(arguments.real_timings)?;
     let accelerator = stage.rig.cluster.accelerator().0;
     let factor = if arguments.real_timings { 1 } else { accelerator.timings_factor() };
     let mut table = format!(
@@ -93,7 +93,7 @@ fn choose(words: &[String]) -> anyhow::Result<Vec<&'static Case>> {
 }
 
 /// Puts the fault in. The list has to name it, and the command has to say the same of the object that has it.
-fn is_told(stage: &mut Stage, case: &Case) -> anyhow::Result<Told> {
+fn is_told(stage: &mut Fixture, case: &Case) -> anyhow::Result<Diagnosis> {
     stage.cast()?;
     (case.inject)(stage).context("put it in")?;
     let began = Instant::now();
@@ -115,10 +115,10 @@ fn is_told(stage: &mut Stage, case: &Case) -> anyhow::Result<Told> {
         ensure!(says("cause") && says("next"), "`podium why {about}` says: {said}");
         Ok(trouble)
     })?;
-    Ok(Told { trouble, after })
+    Ok(Diagnosis { trouble, after })
 }
 
-fn is_healed(stage: &mut Stage, case: &Case) -> anyhow::Result<()> {
+fn is_healed(stage: &mut Fixture, case: &Case) -> anyhow::Result<()> {
     (case.heal)(stage)?;
     let about = stage.fill(case.about);
     until(stage, GONE, case.meanwhile, |stage| {
@@ -133,8 +133,8 @@ fn is_healed(stage: &mut Stage, case: &Case) -> anyhow::Result<()> {
 }
 
 /// Nothing is said of a cluster that has no fault, however slow its machines are.
-fn is_calm(stage: &mut Stage) -> anyhow::Result<()> {
-    let nothing: Act = |_| Ok(());
+fn is_calm(stage: &mut Fixture) -> anyhow::Result<()> {
+    let nothing: FaultAction = |_| Ok(());
     until(stage, SAID, nothing, |stage| {
         let all = troubles(stage)?;
         ensure!(all.is_empty(), "without a fault the list has:{}", lines(&all));
@@ -144,10 +144,10 @@ fn is_calm(stage: &mut Stage) -> anyhow::Result<()> {
 
 /// Looks until `look` has nothing against it; at `limit` the error is what it had last.
 fn until<T>(
-    stage: &mut Stage,
+    stage: &mut Fixture,
     limit: Duration,
-    meanwhile: Act,
-    mut look: impl FnMut(&mut Stage) -> anyhow::Result<T>,
+    meanwhile: FaultAction,
+    mut look: impl FnMut(&mut Fixture) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let began = Instant::now();
     loop {
@@ -161,7 +161,7 @@ fn until<T>(
     }
 }
 
-fn troubles(stage: &mut Stage) -> anyhow::Result<Vec<Value>> {
+fn troubles(stage: &mut Fixture) -> anyhow::Result<Vec<Value>> {
     let list = stage.ask("GET", TROUBLES, &Value::Null)?;
     list["items"].as_array().cloned().context("a list without items")
 }
@@ -172,7 +172,7 @@ fn path_of(about: &str) -> String {
     format!("/apis/podium.dev/v1/namespaces/{namespace}/troubles/{}", about.replace('/', "."))
 }
 
-fn names_all(stage: &Stage, case: &Case, trouble: &Value) -> anyhow::Result<()> {
+fn names_all(stage: &Fixture, case: &Case, trouble: &Value) -> anyhow::Result<()> {
     for (field, names) in [("cause", case.cause), ("next", case.next)] {
         let said = text(trouble, field);
         if let Some(name) = names.iter().map(|it| stage.fill(it)).find(|it| !said.contains(it)) {
@@ -183,7 +183,7 @@ fn names_all(stage: &Stage, case: &Case, trouble: &Value) -> anyhow::Result<()> 
 }
 
 /// All that the command prints, however it ends: its exit code says that something is wrong.
-fn why(stage: &Stage, about: &str) -> anyhow::Result<String> {
+fn why(stage: &Fixture, about: &str) -> anyhow::Result<String> {
     let program = std::env::var_os("PODIUM").context("PODIUM names the program (make sets it)")?;
     let mut command = std::process::Command::new(program);
     let output = command.args(stage.rig.podium_arguments(&["why", about])).output()?;
@@ -208,19 +208,19 @@ fn lines(troubles: &[Value]) -> String {
 }
 
 /// In the rig, and with real timings.
-fn seconds(case: &Case, told: &Told, factor: u32) -> [String; 2] {
+fn seconds(case: &Case, told: &Diagnosis, factor: u32) -> [String; 2] {
     let (real, bound) = if case.waits { (told.after / factor, "") } else { (told.after, "≤ ") };
     let late = if real > PROMISED { " (late)" } else { "" };
     [format!("{:.1}", told.after.as_secs_f64()), format!("{bound}{:.1}{late}", real.as_secs_f64())]
 }
 
-fn print(case: &Case, told: &Told, factor: u32) {
+fn print(case: &Case, told: &Diagnosis, factor: u32) {
     let [rig, real] = seconds(case, told, factor);
     println!("   {}\n   {}", text(&told.trouble, "cause"), text(&told.trouble, "next"));
     println!("   {} after {rig} s; with real timings: {real}", case.reason);
 }
 
-fn row(case: &Case, told: Option<&Told>, factor: u32) -> String {
+fn row(case: &Case, told: Option<&Diagnosis>, factor: u32) -> String {
     let (name, reason) = (case.name.replace('-', " "), case.reason);
     let Some(told) = told else { return format!("| {name} | `{reason}` | not said | | | |") };
     let [cause, next] = ["cause", "next"].map(|it| text(&told.trouble, it).replace('|', "\\|"));

@@ -13,10 +13,10 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::console::tail;
 use podium_local_cluster::debian;
 use podium_local_cluster::registry::content;
-use podium_qemu_tests::docs::runner::Reader;
+use podium_qemu_tests::docs::runner::DocRunner;
 use podium_qemu_tests::scenario::{image, project};
 use podium_qemu_tests::tools::Tool;
-use podium_tidy::markdown::{self, Page, TASKS};
+use podium_tidy::markdown::{self, DocPage, TASKS};
 
 /// It finds the cluster as a stranger does, so its times are his.
 const FIRST: &str = "first-application";
@@ -48,7 +48,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn chosen(only: &[String]) -> anyhow::Result<Vec<Page>> {
+fn chosen(only: &[String]) -> anyhow::Result<Vec<DocPage>> {
     let mut pages = markdown::all()?;
     pages.retain(|page| page.path.starts_with(TASKS));
     for wanted in only {
@@ -59,12 +59,12 @@ fn chosen(only: &[String]) -> anyhow::Result<Vec<Page>> {
     Ok(pages)
 }
 
-fn name(page: &Page) -> &str {
+fn name(page: &DocPage) -> &str {
     page.path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default()
 }
 
 /// Prints the seconds of each command, and those since the top of the page.
-fn is_true(reader: &Reader, page: &Page) -> bool {
+fn is_true(reader: &DocRunner, page: &DocPage) -> bool {
     println!("\n{}", page.path.display());
     let started = Instant::now();
     let followed = reader.follow(page, |step, took| {
@@ -116,7 +116,7 @@ impl Checkout {
     }
 
     /// He has a home of his own: no page reads or changes the kubeconfig of who runs this.
-    fn reader(&self) -> anyhow::Result<Reader> {
+    fn reader(&self) -> anyhow::Result<DocRunner> {
         let others = std::env::var_os("PATH").unwrap_or_default();
         let path = [self.folder.join("bin")].into_iter().chain(std::env::split_paths(&others));
         let environment = vec![
@@ -126,7 +126,7 @@ impl Checkout {
             ("KUBECONFIG", self.folder.join(".podium/clusters/demo/kubeconfig").into()),
             ("no_proxy", "127.0.0.1".into()),
         ];
-        Ok(Reader { folder: self.folder.clone(), environment, patience: PATIENCE })
+        Ok(DocRunner { folder: self.folder.clone(), environment, patience: PATIENCE })
     }
 
     fn consoles(&self) -> String {

@@ -15,7 +15,7 @@ use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_qemu_tests::client_compat::kettles;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, image};
 use podium_qemu_tests::tools::Tool;
-use podium_qemu_tests::versions::Next;
+use podium_qemu_tests::versions::NextVersion;
 use serde_json::{Value, json};
 
 const DEFINITION: &str = "customresourcedefinition/kettles.example.org";
@@ -159,7 +159,7 @@ fn it_is_upgraded(rig: &mut Rig) -> anyhow::Result<()> {
 fn the_cluster_is_upgraded(rig: &mut Rig) -> anyhow::Result<()> {
     let image = OsImage::open(&image()?)?;
     rig.wait_blessed(&image.version()?.to_string())?;
-    let next = Next::after(&image)?;
+    let next = NextVersion::after(&image)?;
     next.hand_over(rig, 2)?;
     let failed = under_writes(rig, "cluster", |rig| {
         next.ask(rig)?;

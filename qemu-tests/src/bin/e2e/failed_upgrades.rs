@@ -10,7 +10,7 @@ use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, image};
-use podium_qemu_tests::versions::Next;
+use podium_qemu_tests::versions::NextVersion;
 
 /// With how many machines each.
 const CASES: [(u16, Scenario); 3] = [
@@ -104,7 +104,7 @@ fn the_leader_dies_at_each_step(rig: &mut Rig) -> anyhow::Result<()> {
 fn a_version_is_left_out(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: old}, data: {since: long}}")?;
     let before = rig.list(CONFIG_MAPS)?;
-    let later = Next::second_after(&OsImage::open(&image()?)?)?;
+    let later = NextVersion::second_after(&OsImage::open(&image()?)?)?;
     later.hand_over(rig, 0)?;
     later.ask(rig)?;
     all_serve(rig, &later.version)?;
@@ -117,8 +117,8 @@ fn first_version() -> anyhow::Result<String> {
     Ok(OsImage::open(&image()?)?.version()?.to_string())
 }
 
-fn offer(rig: &mut Rig, change: Change) -> anyhow::Result<Next> {
-    let next = Next::changed(&OsImage::open(&image()?)?, change)?;
+fn offer(rig: &mut Rig, change: Change) -> anyhow::Result<NextVersion> {
+    let next = NextVersion::changed(&OsImage::open(&image()?)?, change)?;
     next.hand_over(rig, 0)?;
     next.ask(rig)?;
     Ok(next)

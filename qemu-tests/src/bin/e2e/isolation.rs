@@ -16,10 +16,10 @@ use pods::{ATTACKERS, BABBLE, BABBLER, bystander};
 const MACHINES: [u16; 3] = [0, 1, 2];
 
 /// What must be after the attack as it was before: the `node` process of each machine, and each bystander's container.
-type Lives = BTreeMap<String, String>;
+type ProcessBaseline = BTreeMap<String, String>;
 
-fn lives(rig: &Rig) -> anyhow::Result<Lives> {
-    let mut lives = Lives::new();
+fn lives(rig: &Rig) -> anyhow::Result<ProcessBaseline> {
+    let mut lives = ProcessBaseline::new();
     for name in MACHINES.map(machine_name) {
         let pod = format!("bystander-{name}");
         let node = rig.kubectl.run(&["exec", &pod, "--", "pidof", "node"])?;

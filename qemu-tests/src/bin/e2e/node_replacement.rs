@@ -9,7 +9,7 @@ use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::linearizability;
-use podium_qemu_tests::register_clients::{Clients, Load};
+use podium_qemu_tests::register_clients::{Clients, LoadProfile};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario, blank};
 
 const ALL: [u16; 5] = [0, 1, 2, 3, 4];
@@ -18,7 +18,7 @@ const MEMORY_MEBIBYTES: u32 = 256;
 const WALK: [u16; 11] = [0, 1, 2, 3, 4, 0, 2, 4, 1, 3, 0];
 
 /// At two machines, so that emulated ones have processors left to boot.
-const LOAD: Load = Load { writers: 1, readers: 1, registers: 3 };
+const LOAD: LoadProfile = LoadProfile { writers: 1, readers: 1, registers: 3 };
 /// Before and after whatever happens.
 const WRITES: u64 = 30;
 /// A voter that is away for less than ten minutes keeps its seat.

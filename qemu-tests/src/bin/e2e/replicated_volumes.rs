@@ -9,9 +9,9 @@ pub(crate) mod failover;
 mod lifecycle;
 mod stress;
 
-use podium_qemu_tests::suite::{self, Story};
+use podium_qemu_tests::suite::{self, ExtendedScenario};
 
-const STORIES: &[Story] = &[
+const STORIES: &[ExtendedScenario] = &[
     ("a_database_under_strain", stress::story),
     ("disks_break_under_a_database", stress::broken_disks),
     ("a_volume_grows_is_copied_and_is_rebuilt", lifecycle::story),

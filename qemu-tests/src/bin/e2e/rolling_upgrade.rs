@@ -11,14 +11,14 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_qemu_tests::linearizability;
-use podium_qemu_tests::register_clients::{Clients, Load};
+use podium_qemu_tests::register_clients::{Clients, LoadProfile};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, blank, image};
-use podium_qemu_tests::versions::{MACHINES, Next, blessed};
+use podium_qemu_tests::versions::{MACHINES, NextVersion, blessed};
 
 use crate::service_probe::ServiceProbe;
 
 const ALL: [u16; 3] = [0, 1, 2];
-const LOAD: Load = Load { writers: 1, readers: 1, registers: 3 };
+const LOAD: LoadProfile = LoadProfile { writers: 1, readers: 1, registers: 3 };
 
 /// From the order to the last machine's service.
 const LIMIT: Duration = Duration::from_secs(180);
@@ -29,7 +29,7 @@ fn go_to_the_next_version(rig: &mut Rig, probe: &ServiceProbe) -> anyhow::Result
     let image = OsImage::open(&image()?)?;
     rig.wait_blessed(&image.version()?.to_string())?;
     probe.deploy(rig, Duration::ZERO)?;
-    let next = Next::after(&image)?;
+    let next = NextVersion::after(&image)?;
     next.hand_over(rig, ALL[2])?;
     let clients = Clients::start(&mut rig.cluster, &ALL, LOAD)?;
     clients.wait_for_writes(10, PATIENCE)?;

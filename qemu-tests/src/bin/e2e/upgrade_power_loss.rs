@@ -23,12 +23,14 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use podium_image::disk::read_esp;
-use podium_init::recorder;
+use podium_init::flight_recorder;
 use podium_local_cluster::Cluster;
 use podium_qemu_tests::scenario::BOOT_LIMIT;
-use podium_qemu_tests::state_partition::State;
+use podium_qemu_tests::state_partition::StatePartition;
 use podium_store::disk::os::OsDisk;
-use podium_store::{Alone, Config, Encryption, MemberId, Store, StoreHandle as _, TokioRuntime};
+use podium_store::{
+    Config, Encryption, MemberId, NoTransport, Store, StoreHandle as _, TokioRuntime,
+};
 use ring::digest::{SHA256, digest};
 
 use recording::Recording;
@@ -98,7 +100,7 @@ fn boot(cluster: &mut Cluster) -> anyhow::Result<String> {
 /// What the next boot depends on: the names and contents of the boot partition, how far the machine's last boot had come, and which
 /// order the node remembers. Fails if STATE is damaged, or its store has lost the object.
 fn state_of(disk: &Path, room: &Path) -> anyhow::Result<String> {
-    let state = State::copy(disk, room.join("state"))?;
+    let state = StatePartition::copy(disk, room.join("state"))?;
     state.check()?;
     let folder = state.extract("lib/podium", room)?;
     ensure!(holds_the_word(&folder)?, "the store has lost the object");
@@ -111,7 +113,7 @@ fn state_of(disk: &Path, room: &Path) -> anyhow::Result<String> {
         let contents = bytes.as_deref().map_or_else(|| "cannot be read".to_owned(), digits);
         writeln!(text, "  {name} {contents}")?;
     }
-    let boots = recorder::boots(&folder.join("recorder"));
+    let boots = flight_recorder::boots(&folder.join("recorder"));
     let last = boots.first().context("no boot is on record")?;
     let end = last.evidence().end.unwrap_or_else(|| "goes on".to_owned());
     let order = std::fs::read(folder.join("os/tried")).unwrap_or_default();
@@ -127,7 +129,7 @@ fn holds_the_word(folder: &Path) -> anyhow::Result<bool> {
     let config = Config { encryption, ..Config::new(member) };
     let disk = Arc::new(OsDisk::open(folder.join("raft"))?);
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let store = Store::<TokioRuntime>::open(config, disk, Arc::new(Alone)).await?;
+        let store = Store::<TokioRuntime>::open(config, disk, Arc::new(NoTransport)).await?;
         let view = store.read().await?;
         store.shutdown().await;
         Ok(view.range("").any(|record| String::from_utf8_lossy(&record.value).contains(WORD)))

@@ -7,7 +7,7 @@ use podium_local_cluster::vm::Serial;
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{BOOT_LIMIT, PATIENCE, Rig, blank, wait_console};
 
-use super::{Foreign, a_pod_runs, refuses, sum, switch_off};
+use super::{ForeignDisks, a_pod_runs, refuses, sum, switch_off};
 
 /// Twice the timeout of QEMU's watchdog.
 const DISK_STALL: Duration = Duration::from_secs(60);
@@ -65,7 +65,7 @@ fn machine_with_a_disk_slower_than_the_watchdog_becomes_ready() -> anyhow::Resul
 
 #[test]
 fn disks_with_foreign_data_are_left_alone() -> anyhow::Result<()> {
-    let foreign = Foreign::make()?;
+    let foreign = ForeignDisks::make()?;
     let options = ClusterOptions { extra_disks: foreign.disks(), ..blank("vm-boot-foreign")? };
     let mut cluster = Cluster::prepare(&options)?;
     let own = cluster.machine(0).disk();

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_qemu_tests::scenario::Rig;
 use serde_json::{Value, json};
 
@@ -21,11 +21,11 @@ const LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// How often the servers answered what.
-type Answers = BTreeMap<u16, usize>;
+type ResponseCounts = BTreeMap<u16, usize>;
 
 /// What is written again and again: nearly as large as it may be, and never twice the same.
 #[derive(Clone)]
-struct Large {
+struct LargeRequest {
     method: &'static str,
     path: String,
     object: Value,
@@ -34,9 +34,9 @@ struct Large {
     bytes: usize,
 }
 
-impl Large {
-    fn write_until(&self, server: &Https, until: Instant) -> Answers {
-        let (mut answers, mut object) = (Answers::new(), self.object.clone());
+impl LargeRequest {
+    fn write_until(&self, server: &HttpsClient, until: Instant) -> ResponseCounts {
+        let (mut answers, mut object) = (ResponseCounts::new(), self.object.clone());
         let mut written: usize = 0;
         while Instant::now() < until {
             let Ok(mut session) = server.session_within(LIMIT) else {
@@ -63,7 +63,7 @@ fn present(rig: &mut Rig, path: &str) -> anyhow::Result<Value> {
     Ok(object)
 }
 
-fn all_it_may_write(rig: &mut Rig) -> anyhow::Result<[Large; 3]> {
+fn all_it_may_write(rig: &mut Rig) -> anyhow::Result<[LargeRequest; 3]> {
     let event = json!({
         "metadata": {"generateName": "flood-"}, "message": "", "reason": "Flood", "type": "Normal",
         "involvedObject": {"kind": "Node", "name": WORKER},
@@ -75,21 +75,21 @@ fn all_it_may_write(rig: &mut Rig) -> anyhow::Result<[Large; 3]> {
     let mut told = present(rig, &pod)?;
     told["status"]["message"] = "".into();
     Ok([
-        Large {
+        LargeRequest {
             method: "POST",
             path: "/api/v1/namespaces/default/events".to_owned(),
             object: event,
             grows_at: "/message",
             bytes: 7 * 1024,
         },
-        Large {
+        LargeRequest {
             method: "PUT",
             path: node,
             object: annotated,
             grows_at: "/metadata/annotations/flood",
             bytes: 48 * 1024,
         },
-        Large {
+        LargeRequest {
             method: "PUT",
             path: format!("{pod}/status"),
             object: told,
@@ -106,7 +106,7 @@ pub(crate) fn a_worker_that_writes_all_it_may_harms_nobody(rig: &mut Rig) -> any
         let mut writers = Vec::new();
         for machine in ALL {
             let address = rig.cluster.api_address(machine);
-            let server = Https::with_client(address, "127.0.0.1", &authority, &key, &key)?;
+            let server = HttpsClient::with_client(address, "127.0.0.1", &authority, &key, &key)?;
             for large in all.iter().flat_map(|large| std::iter::repeat_n(large, WRITERS)) {
                 let (large, server) = (large.clone(), server.clone());
                 writers.push(std::thread::spawn(move || {
@@ -117,7 +117,7 @@ pub(crate) fn a_worker_that_writes_all_it_may_harms_nobody(rig: &mut Rig) -> any
         }
         Ok(writers)
     })?;
-    let mut written: BTreeMap<String, Answers> = BTreeMap::new();
+    let mut written: BTreeMap<String, ResponseCounts> = BTreeMap::new();
     for writer in writers {
         let (what, answers) = writer.join().ok().context("a writer has panicked")?;
         let all = written.entry(what).or_default();

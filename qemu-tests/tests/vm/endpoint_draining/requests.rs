@@ -36,7 +36,7 @@ spec:
 
 /// What became of requests.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct RequestStats {
     pub(crate) sent: u64,
     pub(crate) failed: u64,
 }
@@ -57,8 +57,8 @@ pub(crate) fn place(rig: &Rig, machine: u16) -> anyhow::Result<()> {
 }
 
 /// Waits until the clients of these machines have begun so many more requests each, and gives what became of all that they sent.
-pub(crate) fn after(rig: &mut Rig, machines: &[u16], count: u64) -> anyhow::Result<Told> {
-    let mut all = Told::default();
+pub(crate) fn after(rig: &mut Rig, machines: &[u16], count: u64) -> anyhow::Result<RequestStats> {
+    let mut all = RequestStats::default();
     for machine in machines {
         let mut begun = None;
         let told = rig.until("a client's next requests", |rig| {
@@ -66,12 +66,12 @@ pub(crate) fn after(rig: &mut Rig, machines: &[u16], count: u64) -> anyhow::Resu
             let begun = *begun.get_or_insert(now.sent);
             Ok((now.sent >= begun + count).then_some(now))
         })?;
-        all = Told { sent: all.sent + told.sent, failed: all.failed + told.failed };
+        all = RequestStats { sent: all.sent + told.sent, failed: all.failed + told.failed };
     }
     Ok(all)
 }
 
-fn told(rig: &Rig, machine: u16) -> anyhow::Result<Told> {
+fn told(rig: &Rig, machine: u16) -> anyhow::Result<RequestStats> {
     // What has failed was sent before.
     let count = "wc -c < /tmp/failed; wc -c < /tmp/sent";
     let counts = rig.kubectl.run(&["exec", &pod(machine), "--", "sh", "-c", count])?;
@@ -79,7 +79,7 @@ fn told(rig: &Rig, machine: u16) -> anyhow::Result<Told> {
     let (Some(Ok(failed)), Some(Ok(sent))) = (numbers.next(), numbers.next()) else {
         bail!("{} says {counts:?}", pod(machine))
     };
-    Ok(Told { sent, failed })
+    Ok(RequestStats { sent, failed })
 }
 
 /// The last that the clients of these machines said when a request failed.

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::fault::Fault;
-use podium_local_cluster::links::{End, LinkFault, Path};
+use podium_local_cluster::links::{LinkEnd, LinkFault, Path};
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{Rig, Scenario, blank};
 
@@ -28,7 +28,7 @@ fn machines_get_the_addresses_of_their_leases(rig: &mut Rig) -> anyhow::Result<(
 }
 
 fn a_cut_reaches_one_machine_alone_and_is_healed(rig: &mut Rig) -> anyhow::Result<()> {
-    let path = Path { from: End::Machine(0), to: Some(End::Host), one_way: false };
+    let path = Path { from: LinkEnd::Machine(0), to: Some(LinkEnd::Host), one_way: false };
     rig.cluster.change_links(&LinkFault::Cut(path))?;
     ensure!(!answers(&rig.cluster, 0), "a machine that is cut off answers");
     ensure!(answers(&rig.cluster, 1), "the other does not answer");
@@ -55,12 +55,12 @@ fn the_front_leads_to_whichever_machine_is_on(rig: &mut Rig) -> anyhow::Result<(
 }
 
 fn a_capture_shows_frames_between_its_ends_only(rig: &mut Rig) -> anyhow::Result<()> {
-    let ports = [End::Machine(1), End::Host].map(|end| rig.cluster.port(end));
+    let ports = [LinkEnd::Machine(1), LinkEnd::Host].map(|end| rig.cluster.port(end));
     let capture = rig.cluster.switch().capture(ports)?;
     ensure!(answers(&rig.cluster, 0) && answers(&rig.cluster, 1), "both answer");
     let frames = capture.frames();
     ensure!(!frames.is_empty() && capture.missed() == 0, "{} frames", frames.len());
-    let strange = frames.iter().find(|frame| frame.from == rig.cluster.port(End::Machine(0)));
+    let strange = frames.iter().find(|frame| frame.from == rig.cluster.port(LinkEnd::Machine(0)));
     ensure!(strange.is_none(), "{strange:?}");
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use podium_client::conditions::is_ready;
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::{LinkFault, machine_name};
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario};
@@ -54,7 +54,7 @@ struct Watch {
 }
 
 impl Watch {
-    fn start(api: Https) -> Self {
+    fn start(api: HttpsClient) -> Self {
         let (stop, most) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let (stopped, seen) = (Arc::clone(&stop), Arc::clone(&most));
         let thread = std::thread::spawn(move || {

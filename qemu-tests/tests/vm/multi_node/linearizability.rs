@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::{LinkFault, machine_name};
 use podium_qemu_tests::linearizability;
-use podium_qemu_tests::register_clients::{Clients, Load, read_what_was_written};
+use podium_qemu_tests::register_clients::{Clients, LoadProfile, read_what_was_written};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario};
 
 use super::ALL;
@@ -16,7 +16,7 @@ pub(crate) const SCENARIOS: [Scenario; 2] = [
     ("what one node wrote the others read at once", what_one_wrote_the_others_read),
 ];
 
-const LOAD: Load = Load { writers: 1, readers: 1, registers: 3 };
+const LOAD: LoadProfile = LoadProfile { writers: 1, readers: 1, registers: 3 };
 /// Enough for clients to be in the middle of writes when the leader dies.
 const WRITES_BEFORE: u64 = 30;
 const KILLS: usize = 5;

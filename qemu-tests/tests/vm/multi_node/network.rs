@@ -1,7 +1,7 @@
 //! Pods on different nodes reach each other, by name and by address, over an encrypted network with the right MTU.
 
 use anyhow::{Context as _, ensure};
-use podium_local_cluster::links::{End, machine_name};
+use podium_local_cluster::links::{LinkEnd, machine_name};
 use podium_local_cluster::registry::content;
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, project};
 
@@ -149,7 +149,7 @@ fn the_mtu_is_right(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn nothing_is_seen_in_clear(rig: &mut Rig) -> anyhow::Result<()> {
     const MARKER: &str = "a-marker-that-nobody-else-sends";
-    let machines = ALL.map(|machine| rig.cluster.port(End::Machine(machine)));
+    let machines = ALL.map(|machine| rig.cluster.port(LinkEnd::Machine(machine)));
     let between = rig.cluster.switch().capture(machines)?;
     let all = machines.into_iter().chain([rig.cluster.switch().gateway_port()]);
     let everywhere = rig.cluster.switch().capture(all)?;

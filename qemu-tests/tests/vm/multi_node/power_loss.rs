@@ -16,13 +16,13 @@ pub(crate) const SCENARIOS: [Scenario; 3] = [
 
 /// What must be the same afterwards.
 #[derive(Debug, PartialEq, Eq)]
-struct Kept {
+struct Baseline {
     service: Value,
     deployment: Value,
     nodes: Vec<Value>,
 }
 
-impl Kept {
+impl Baseline {
     fn read(rig: &mut Rig) -> anyhow::Result<Self> {
         let mut get = |path: &str| rig.cluster.api()?.get(path)?.json();
         let service = get("/api/v1/namespaces/default/services/redis-master")?;
@@ -53,7 +53,7 @@ fn off_and_on(
         rig.apply(CLIENT)?;
     }
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
-    let before = Kept::read(rig)?;
+    let before = Baseline::read(rig)?;
     let acknowledged = write(rig)?;
     rig.cut_all_power()?;
     change(rig)?;
@@ -62,7 +62,7 @@ fn off_and_on(
     rig.wait_for_answers(&ALL)?;
     let revision = revision(rig)?;
     ensure!(revision >= acknowledged, "revision {revision} after {acknowledged}");
-    ensure!(Kept::read(rig)? == before, "{:?} is not {before:?}", Kept::read(rig)?);
+    ensure!(Baseline::read(rig)? == before, "{:?} is not {before:?}", Baseline::read(rig)?);
     rig.kubectl.run(&["rollout", "status", "deployment/redis-master", POD_LIMIT])?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
     rig.wait_for_redis("redis-master", podium_qemu_tests::scenario::PATIENCE)?;

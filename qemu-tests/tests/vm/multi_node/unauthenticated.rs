@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_init::config::PEER_PORT;
 use podium_qemu_tests::scenario::{Rig, Scenario};
 
@@ -34,7 +34,7 @@ const POST: &str = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nHost:
 const LIMIT: Duration = Duration::from_secs(5);
 
 /// One who sends until the time has come, and how often it did.
-type Stranger = JoinHandle<anyhow::Result<usize>>;
+type UnauthenticatedClient = JoinHandle<anyhow::Result<usize>>;
 
 fn strangers_cost_others_time_and_nothing_else(rig: &mut Rig) -> anyhow::Result<()> {
     let mut sent: BTreeMap<&str, usize> = BTreeMap::new();
@@ -49,13 +49,16 @@ fn strangers_cost_others_time_and_nothing_else(rig: &mut Rig) -> anyhow::Result<
 }
 
 /// Four at each machine.
-fn start(rig: &mut Rig, until: Instant) -> anyhow::Result<Vec<(&'static str, Stranger)>> {
+fn start(
+    rig: &mut Rig,
+    until: Instant,
+) -> anyhow::Result<Vec<(&'static str, UnauthenticatedClient)>> {
     let mut strangers = Vec::new();
     for machine in ALL {
         let api = rig.cluster.api_address(machine);
         let peers = SocketAddrV4::new(rig.cluster.address(machine), PEER_PORT);
         let ports = [api, rig.cluster.switch().forward(0, peers)?];
-        let server = Https::new(api, "127.0.0.1", &rig.cluster.authority_of(machine)?)?;
+        let server = HttpsClient::new(api, "127.0.0.1", &rig.cluster.authority_of(machine)?)?;
         let slow = server.clone();
         strangers.extend([
             ("silent connections", std::thread::spawn(move || Ok(hold(&ports, until)))),
@@ -107,7 +110,7 @@ fn babble(ports: &[SocketAddr], until: Instant) -> anyhow::Result<usize> {
 }
 
 /// Asks for objects to be made that are as large as they may be.
-fn ask_much(server: &Https, until: Instant) -> anyhow::Result<usize> {
+fn ask_much(server: &HttpsClient, until: Instant) -> anyhow::Result<usize> {
     let mut request = format!("{POST}Content-Length: {BODY_BYTES}\r\n\r\n").into_bytes();
     request.resize(request.len() + BODY_BYTES, b' ');
     let mut sent = 0;
@@ -127,7 +130,7 @@ fn ask_much(server: &Https, until: Instant) -> anyhow::Result<usize> {
 }
 
 /// Begins requests whose heads never end; one that is cut off is begun again.
-fn ask_slowly(server: &Https, until: Instant) -> usize {
+fn ask_slowly(server: &HttpsClient, until: Instant) -> usize {
     let (mut sent, mut begun) = (0, VecDeque::new());
     while Instant::now() < until {
         if begun.len() < SLOW

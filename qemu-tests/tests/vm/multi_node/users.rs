@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use podium_client::credentials::NewKey;
-use podium_client::https::{Answer, Https};
+use podium_client::https::{HttpResponse, HttpsClient};
 use podium_qemu_tests::scenario::{Rig, Scenario};
 use serde_json::{Value, json};
 
@@ -35,7 +35,13 @@ fn a_person_is_let_in_and_out_at_every_machine(rig: &mut Rig) -> anyhow::Result<
     for machine in ALL {
         let (address, authority) =
             (rig.cluster.api_address(machine), rig.cluster.authority_of(machine)?);
-        all.push(Https::with_client(address, "127.0.0.1", &authority, &certificate, &key_pem)?);
+        all.push(HttpsClient::with_client(
+            address,
+            "127.0.0.1",
+            &authority,
+            &certificate,
+            &key_pem,
+        )?);
     }
     let codes = |path: &str| -> anyhow::Result<Vec<u16>> {
         all.iter().map(|api| Ok(api.get(path)?.status)).collect()
@@ -59,7 +65,7 @@ fn a_person_is_let_in_and_out_at_every_machine(rig: &mut Rig) -> anyhow::Result<
     })
 }
 
-fn certify(api: &Https, request: &[u8]) -> anyhow::Result<Answer> {
+fn certify(api: &HttpsClient, request: &[u8]) -> anyhow::Result<HttpResponse> {
     let mut session = api.session()?;
     let head = format!(
         "POST {PEOPLE}/anna/certificate HTTP/1.1\r\nHost: podium\r\nContent-Length: {}\r\n\r\n",

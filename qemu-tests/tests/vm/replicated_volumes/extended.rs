@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::postgres::Database;
-use podium_qemu_tests::scenario::{Replicated, Rig};
+use podium_qemu_tests::scenario::{ReplicaStatus, Rig};
 
 const POD: &str = "ledger-0";
 const CLAIM: &str = "data-ledger-0";
@@ -65,7 +65,7 @@ fn fail_over(rig: &mut Rig) -> anyhow::Result<String> {
 /// Loses the second original replica too. The rebuilt one may serve the pod only once it has a partner again.
 fn rebuild_and_enforce_minimum(rig: &mut Rig, sum: &str) -> anyhow::Result<()> {
     let primary = rig.machine_of(POD)?;
-    let is_erasing = |it: &Replicated| it.told["copies"][0]["state"] == "Erasing";
+    let is_erasing = |it: &ReplicaStatus| it.told["copies"][0]["state"] == "Erasing";
     let replicas =
         rig.wait_for_volume(CLAIM, "the lost replica to be dropped", is_erasing)?.in_sync;
     let spare = machine_name((0..3).find(|it| !replicas.contains(it)).context("no spare machine")?);

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use super::{Disks, Order, finish};
-use crate::copy::{self, Piece};
+use super::{Disks, FileSpec, finish};
 use crate::disk::{Disk, Purpose};
 use crate::error::{DiskError, failed};
+use crate::sparse_copy::{self, Extent};
 
 /// Bytes at their offset, or why no more come.
-type Part<Data> = io::Result<(u64, Data)>;
+type Chunk<Data> = io::Result<(u64, Data)>;
 
 impl Disks {
     /// How large a snapshot is, and those of its parts of `part_bytes` in which something was written, each with its offset.
@@ -25,14 +25,14 @@ impl Disks {
         &self,
         name: &str,
         part_bytes: u64,
-    ) -> Result<(u64, impl Iterator<Item = Part<Vec<u8>>> + use<>), DiskError> {
+    ) -> Result<(u64, impl Iterator<Item = Chunk<Vec<u8>>> + use<>), DiskError> {
         let found = self.get(name)?;
         if found.form.purpose != Purpose::Snapshot {
             return Err(DiskError::InUse(name.to_owned()));
         }
         let file = File::open(&found.path).map_err(failed("open", &found.path))?;
-        let written = copy::written(&file, 0).map_err(failed("read", &found.path))?;
-        let touched = |it: Piece| it.at / part_bytes..(it.at + it.bytes).div_ceil(part_bytes);
+        let written = sparse_copy::written(&file, 0).map_err(failed("read", &found.path))?;
+        let touched = |it: Extent| it.at / part_bytes..(it.at + it.bytes).div_ceil(part_bytes);
         let mut parts: Vec<u64> = written.into_iter().flat_map(touched).collect();
         parts.dedup();
         let bytes = found.bytes;
@@ -50,8 +50,8 @@ impl Disks {
     /// [`DiskError`], also if the parts end with an error; nothing is left of the file then.
     pub fn fill<Data: AsRef<[u8]>>(
         &self,
-        order: &Order<'_>,
-        parts: impl Iterator<Item = Part<Data>>,
+        order: &FileSpec<'_>,
+        parts: impl Iterator<Item = Chunk<Data>>,
     ) -> Result<u64, DiskError> {
         let _turn = self.turns.take(order.name)?;
         if let Some(found) = self.find(order.name)? {
@@ -65,14 +65,14 @@ impl Disks {
 
     fn write_parts<Data: AsRef<[u8]>>(
         &self,
-        order: &Order<'_>,
-        parts: impl Iterator<Item = Part<Data>>,
+        order: &FileSpec<'_>,
+        parts: impl Iterator<Item = Chunk<Data>>,
     ) -> Result<(Disk, File), DiskError> {
         let (disk, file) =
             self.begin(order, order.bytes, if order.snapshot { 0 } else { order.bytes })?;
         let path = disk.unfinished(order.name);
         if !order.snapshot {
-            self.reserve(&disk, (&file, &path), &[Piece { at: 0, bytes: order.bytes }])?;
+            self.reserve(&disk, (&file, &path), &[Extent { at: 0, bytes: order.bytes }])?;
         }
         for part in parts {
             let (at, data) = part.map_err(failed("receive", &path))?;
@@ -81,7 +81,7 @@ impl Disks {
                 return Err(failed("receive", &path)(io::Error::from(io::ErrorKind::FileTooLarge)));
             }
             if order.snapshot && bytes > 0 {
-                self.reserve(&disk, (&file, &path), &[Piece { at, bytes }])?;
+                self.reserve(&disk, (&file, &path), &[Extent { at, bytes }])?;
             }
             file.write_all_at(data.as_ref(), at).map_err(failed("write", &path))?;
         }

@@ -11,12 +11,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::archive::Archive;
-use super::{LoadError, Offer, invalid, verify};
+use super::{ArchiveUpload, LoadError, invalid, verify};
 use crate::config::Platform;
+use crate::layer_stack::LAYERS_MAX;
 use crate::manifest::{Configuration, DOCUMENTS_MAX, Document, ImageDefaults};
 use crate::pull::{CONFIGURATION_BYTES_MAX, MANIFEST_BYTES_MAX};
 use crate::reference::{Digest, Reference, ReferenceError};
-use crate::stack::LAYERS_MAX;
 
 /// All of them are named in one answer between machines.
 const NAMES_MAX: usize = 256;
@@ -33,7 +33,7 @@ pub(super) enum Entry {
 }
 
 /// An image whose documents are what their digests say.
-pub(super) struct Found {
+pub(super) struct VerifiedImage {
     pub(super) digest: Digest,
     pub(super) manifest: Digest,
     pub(super) config: Digest,
@@ -51,14 +51,14 @@ pub(super) struct Layer {
 }
 
 /// Images with their names, if they have any.
-type Listed = Vec<(Option<String>, Entry)>;
+type ImageList = Vec<(Option<String>, Entry)>;
 
 /// The images that are to be taken, by name.
 pub(super) fn list(
     archive: &Archive,
-    offer: &Offer,
+    offer: &ArchiveUpload,
 ) -> Result<BTreeMap<Reference, Entry>, LoadError> {
-    let mut listed = if archive.has("index.json") { layout(archive)? } else { Listed::new() };
+    let mut listed = if archive.has("index.json") { layout(archive)? } else { ImageList::new() };
     if listed.iter().all(|(name, _)| name.is_none()) && archive.has("manifest.json") {
         listed = docker(archive)?;
     }
@@ -89,7 +89,7 @@ pub(super) fn list(
     }
 }
 
-fn layout(archive: &Archive) -> Result<Listed, LoadError> {
+fn layout(archive: &Archive) -> Result<ImageList, LoadError> {
     #[derive(Deserialize)]
     struct Index {
         manifests: Vec<Item>,
@@ -108,7 +108,7 @@ fn layout(archive: &Archive) -> Result<Listed, LoadError> {
     Ok(index.manifests.into_iter().map(entry).collect())
 }
 
-fn docker(archive: &Archive) -> Result<Listed, LoadError> {
+fn docker(archive: &Archive) -> Result<ImageList, LoadError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Item {
@@ -117,7 +117,7 @@ fn docker(archive: &Archive) -> Result<Listed, LoadError> {
         layers: Option<Vec<String>>,
     }
     let list = archive.read("manifest.json", MANIFEST_BYTES_MAX)?;
-    let mut listed = Listed::new();
+    let mut listed = ImageList::new();
     for Item { config, repo_tags, layers } in parse::<Vec<Item>>("manifest.json", &list)? {
         let layers = layers.unwrap_or_default();
         if layers.len() > LAYERS_MAX {
@@ -146,7 +146,7 @@ impl Entry {
         archive: &Archive,
         name: &Reference,
         platform: &Platform,
-    ) -> Result<Found, LoadError> {
+    ) -> Result<VerifiedImage, LoadError> {
         let found = match self {
             Self::Layout(digest) => search(archive, digest, platform)?,
             Self::Docker { config, layers } => {
@@ -168,7 +168,11 @@ impl Entry {
 }
 
 /// Searches a manifest or an index, depth first, for the best image for `platform`.
-fn search(archive: &Archive, digest: Digest, platform: &Platform) -> Result<Found, LoadError> {
+fn search(
+    archive: &Archive,
+    digest: Digest,
+    platform: &Platform,
+) -> Result<VerifiedImage, LoadError> {
     let (mut pending, mut others) = (vec![(digest.clone(), false)], Vec::new());
     for _ in 0..DOCUMENTS_MAX {
         let Some((next, is_declared)) = pending.pop() else {
@@ -194,7 +198,11 @@ fn search(archive: &Archive, digest: Digest, platform: &Platform) -> Result<Foun
                 }
                 let layers =
                     manifest.layers.into_iter().map(|it| (path(&it.digest), Some(it.digest)));
-                return Ok(Found { digest, manifest: next, ..image(archive, &config, layers)? });
+                return Ok(VerifiedImage {
+                    digest,
+                    manifest: next,
+                    ..image(archive, &config, layers)?
+                });
             }
         }
     }
@@ -211,7 +219,7 @@ fn image(
     archive: &Archive,
     config: &[u8],
     layers: impl ExactSizeIterator<Item = (String, Option<Digest>)>,
-) -> Result<Found, LoadError> {
+) -> Result<VerifiedImage, LoadError> {
     let Configuration { config: defaults, rootfs, .. } = configuration(config)?;
     let (count, ids) = (layers.len(), rootfs.diff_ids.len());
     if count != ids || count > LAYERS_MAX {
@@ -227,7 +235,7 @@ fn image(
     }
     let (config, defaults) = (Digest::of(config), defaults.unwrap_or_default());
     let (digest, manifest) = (config.clone(), config.clone());
-    Ok(Found { digest, manifest, config, size_bytes, layers, defaults })
+    Ok(VerifiedImage { digest, manifest, config, size_bytes, layers, defaults })
 }
 
 fn blob(archive: &Archive, what: &str, digest: &Digest) -> Result<Vec<u8>, LoadError> {

@@ -8,14 +8,14 @@ use futures::TryStreamExt as _;
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncWriteExt as _;
 
-use super::remote::Remote;
+use super::remote::RemoteRepository;
 use super::{PullError, blocking};
 use crate::manifest::Descriptor;
 use crate::reference::Digest;
 use crate::registry::{Endpoint, RegistryError};
 use crate::store::StoreError;
 
-impl Remote<'_> {
+impl RemoteRepository<'_> {
     /// Downloads a layer to `path`, resuming a partial file. Any endpoint may continue what another has started.
     pub(super) async fn download(&self, layer: &Descriptor, path: &Path) -> Result<(), PullError> {
         self.any(|endpoint| self.download_from(endpoint, layer, path)).await.map(drop)

@@ -4,21 +4,21 @@ use std::fs::File;
 
 use futures::{TryStreamExt as _, stream};
 
-use super::remote::Remote;
-use super::{Pull, PullError, blocking, neighbours};
+use super::remote::RemoteRepository;
+use super::{Pull, PullError, blocking, peer_to_peer};
+use crate::layer_stack::{LayerRejection, LayerStack};
 use crate::manifest::Descriptor;
 use crate::reference::Digest;
-use crate::stack::{Stack, Unusable};
 use crate::store::StoreError;
 
 impl Pull<'_> {
     /// Ensures that every layer is unpacked. `layers` and `diff_ids` have the same length.
     pub(super) async fn layers(
         &self,
-        remote: &Remote<'_>,
+        remote: &RemoteRepository<'_>,
         layers: &[Descriptor],
         diff_ids: &[Digest],
-        stack: &Stack,
+        stack: &LayerStack,
     ) -> Result<(), PullError> {
         let unpacked = &tokio::sync::watch::Sender::new(0);
         stream::iter((0..layers.len()).map(Ok))
@@ -38,9 +38,9 @@ impl Pull<'_> {
     /// Downloads a layer unless it is stored. The lock is released before waiting for lower layers, or two pulls could deadlock.
     async fn fetch_layer(
         &self,
-        remote: &Remote<'_>,
+        remote: &RemoteRepository<'_>,
         layer: &Descriptor,
-        stack: &Stack,
+        stack: &LayerStack,
         index: usize,
     ) -> Result<Option<File>, PullError> {
         let _alone = self.getting.hold(&layer.digest).await;
@@ -49,7 +49,7 @@ impl Pull<'_> {
             return Ok(None);
         }
         let path = self.store.download(&layer.digest);
-        if !neighbours::borrow(self.neighbours.unwrap_or_default(), layer, &path).await {
+        if !peer_to_peer::borrow(self.neighbours.unwrap_or_default(), layer, &path).await {
             remote.download(layer, &path).await?;
         }
         if self.neighbours.is_some() {
@@ -66,7 +66,7 @@ impl Pull<'_> {
         &self,
         file: File,
         layer: &Descriptor,
-        stack: &Stack,
+        stack: &LayerStack,
         index: usize,
     ) -> Result<Digest, PullError> {
         let alone = self.getting.hold(&layer.digest).await;
@@ -81,8 +81,8 @@ impl Pull<'_> {
         });
         match unpacked.await {
             Ok(actual) => Ok(actual),
-            Err(Unusable::Disk(source)) => Err(self.disk(source)),
-            Err(Unusable::Layer(source)) => Err(PullError::Unpack {
+            Err(LayerRejection::Disk(source)) => Err(self.disk(source)),
+            Err(LayerRejection::Layer(source)) => Err(PullError::Unpack {
                 reference: self.reference.to_string(),
                 layer: layer.digest.clone(),
                 source,

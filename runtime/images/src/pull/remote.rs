@@ -12,7 +12,7 @@ use crate::reference::{Digest, Reference};
 use crate::registry::{Endpoint, RegistryError, endpoints};
 
 /// A repository at its registry and mirrors.
-pub(super) struct Remote<'a> {
+pub(super) struct RemoteRepository<'a> {
     pub(super) reference: &'a Reference,
     pub(super) endpoints: Vec<Arc<Endpoint>>,
     retries: Retries,
@@ -26,7 +26,7 @@ pub(super) struct Success<T> {
     pub(super) faulty: Vec<usize>,
 }
 
-impl<'a> Remote<'a> {
+impl<'a> RemoteRepository<'a> {
     pub(super) fn new(
         config: &Config,
         reference: &'a Reference,

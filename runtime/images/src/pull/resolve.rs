@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::remote::{Remote, Success};
+use super::remote::{RemoteRepository, Success};
 use super::{CONFIGURATION_BYTES_MAX, MANIFEST_BYTES_MAX, PullError};
 use crate::config::Platform;
 use crate::manifest::{ACCEPT, Configuration, DOCUMENTS_MAX, Document, Manifest};
@@ -21,7 +21,7 @@ pub(super) struct Root {
 }
 
 /// The image for one platform.
-pub(super) struct Resolved {
+pub(super) struct ResolvedImage {
     pub(super) manifest_digest: Digest,
     pub(super) manifest: Manifest,
     pub(super) configuration: Configuration,
@@ -29,7 +29,7 @@ pub(super) struct Resolved {
     pub(super) documents: Vec<Bytes>,
 }
 
-impl Remote<'_> {
+impl RemoteRepository<'_> {
     /// Finds the reference's digest, and drops faulty endpoints from the rest of the pull.
     ///
     /// `is_cached` reports whether the caller has an image and may use it. For any other image the endpoint must deliver the
@@ -71,7 +71,7 @@ impl Remote<'_> {
         &self,
         root: &Root,
         platform: &Platform,
-    ) -> Result<Resolved, PullError> {
+    ) -> Result<ResolvedImage, PullError> {
         let (mut documents, mut available) = (Vec::new(), Vec::new());
         let mut pending = vec![(root.digest.clone(), root.bytes.clone(), true)];
         for _ in 0..DOCUMENTS_MAX {
@@ -99,7 +99,7 @@ impl Remote<'_> {
             match configuration.check_platform(platform) {
                 Err(other) if !is_selected => available.push(other),
                 Ok(()) | Err(_) => {
-                    return Ok(Resolved {
+                    return Ok(ResolvedImage {
                         manifest_digest: digest,
                         manifest,
                         configuration,

@@ -10,7 +10,7 @@ use futures::{TryStreamExt as _, stream};
 use podium_tls::Proxy;
 use serde_json::{Value, json};
 
-use super::remote::Remote;
+use super::remote::RemoteRepository;
 use super::{PullError, blocking};
 use crate::config::{Config, Credential, Platform};
 use crate::reference::{Digest, Reference};
@@ -34,7 +34,7 @@ pub async fn save(
     let (mut config, host) = (config.clone(), reference.host());
     let mut may_use_http = format!("http://{host}").parse().is_ok_and(|it| Proxy::is_loopback(&it));
     loop {
-        let remote = Remote::new(&config, reference, credentials.first())?;
+        let remote = RemoteRepository::new(&config, reference, credentials.first())?;
         let result = save_from(remote, &config, platform, archive).await;
         match result.as_ref().err().and_then(PullError::last_registry_error) {
             Some(RegistryError::PlainHttp { .. }) if may_use_http => {
@@ -50,7 +50,7 @@ pub async fn save(
 }
 
 async fn save_from(
-    mut remote: Remote<'_>,
+    mut remote: RemoteRepository<'_>,
     config: &Config,
     platform: &Platform,
     archive: &Path,

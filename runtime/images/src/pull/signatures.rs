@@ -5,12 +5,12 @@
 
 use serde_json::Value;
 
-use super::remote::Remote;
+use super::remote::RemoteRepository;
 use super::{MANIFEST_BYTES_MAX, Pull, PullError};
 use crate::manifest::ACCEPT;
 use crate::reference::Digest;
 use crate::registry::{Endpoint, RegistryError};
-use crate::signature::{Form, Signature, SignatureRule, rule_for};
+use crate::signature::{PayloadFormat, Signature, SignatureRule, rule_for};
 
 /// Of one image, in either form; whoever may push can add any number.
 const LOOKED_AT_MAX: usize = 32;
@@ -22,7 +22,7 @@ const BUNDLE: &str = "application/vnd.dev.sigstore.bundle";
 
 /// One search.
 struct Search<'a> {
-    remote: &'a Remote<'a>,
+    remote: &'a RemoteRepository<'a>,
     endpoint: &'a Endpoint,
     rule: &'a SignatureRule,
     image: &'a Digest,
@@ -34,7 +34,7 @@ impl Pull<'_> {
     /// Makes sure that the store has the signature that this image needs, if it needs one.
     pub(super) async fn signed(
         &self,
-        remote: &Remote<'_>,
+        remote: &RemoteRepository<'_>,
         endpoint: &Endpoint,
         image: &Digest,
     ) -> Result<(), PullError> {
@@ -66,7 +66,8 @@ impl Search<'_> {
                 continue;
             };
             let Ok(payload) = String::from_utf8(self.blob(layer).await?) else { continue };
-            let found = Signature { form: Form::Simple, payload, signature: signature.to_owned() };
+            let found =
+                Signature { form: PayloadFormat::Simple, payload, signature: signature.to_owned() };
             if self.counts(&found) {
                 return Ok(Some(found));
             }

@@ -21,7 +21,7 @@ pub(crate) struct Endpoint {
 }
 
 /// A response body that is being received.
-pub(crate) struct Fetched {
+pub(crate) struct BlobResponse {
     /// Where the body starts in the content: the requested offset, or 0 if the server ignores ranges.
     pub(crate) offset: u64,
     /// The length of the complete content, if the server reports it.
@@ -124,16 +124,21 @@ impl Endpoint {
         repository: &str,
         digest: &str,
         offset: u64,
-    ) -> Result<Fetched, RegistryError> {
+    ) -> Result<BlobResponse, RegistryError> {
         self.stream(self.url(repository, "blobs", digest), offset, format!("blob {digest}")).await
     }
 
     /// Streams the file at the endpoint's own URL from `offset`.
-    pub(crate) async fn file_from(&self, offset: u64) -> Result<Fetched, RegistryError> {
+    pub(crate) async fn file_from(&self, offset: u64) -> Result<BlobResponse, RegistryError> {
         self.stream(self.transport.base.clone(), offset, "file".to_owned()).await
     }
 
-    async fn stream(&self, url: Url, offset: u64, what: String) -> Result<Fetched, RegistryError> {
+    async fn stream(
+        &self,
+        url: Url,
+        offset: u64,
+        what: String,
+    ) -> Result<BlobResponse, RegistryError> {
         let mut request = Request::get(&what);
         if offset > 0
             && let Ok(range) = HeaderValue::from_str(&format!("bytes={offset}-"))
@@ -147,7 +152,7 @@ impl Endpoint {
         let body = response.bytes_stream().map_err(move |error| {
             RegistryError::from_request(place.clone(), what.clone(), &error, false)
         });
-        Ok(Fetched { offset, length, body: body.boxed() })
+        Ok(BlobResponse { offset, length, body: body.boxed() })
     }
 
     async fn get(&self, request: &Request<'_>, url: Url) -> Result<Response, RegistryError> {

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use podium_tls::{Proxy, Trust};
+use podium_tls::{Proxy, TrustStore};
 use reqwest::header::{HeaderMap, LOCATION, WWW_AUTHENTICATE};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Method, Response, StatusCode, Url};
@@ -208,9 +208,9 @@ impl Transport {
         let pinned = ca.filter(|_| is_same_server(&self.base, url));
         let client = self.clients[usize::from(pinned.is_none())].get_or_init(|| {
             let trust = match pinned {
-                _ if self.server.skip_verify => Trust::skip_verify(),
-                Some(ca) => Trust::only(ca).map_err(|error| error.to_string())?,
-                None => Trust::system().and(&self.certificates).and(ca.unwrap_or_default()),
+                _ if self.server.skip_verify => TrustStore::skip_verify(),
+                Some(ca) => TrustStore::only(ca).map_err(|error| error.to_string())?,
+                None => TrustStore::system().and(&self.certificates).and(ca.unwrap_or_default()),
             };
             let client = podium_tls::http_client(trust, &self.proxy).redirect(Policy::none());
             let client = client.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);

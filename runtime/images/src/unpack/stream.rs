@@ -29,7 +29,7 @@ pub(super) fn decompress<'a>(layer: impl Read + 'a) -> Result<Box<dyn Read + 'a>
 }
 
 /// Counts and hashes what is read, and ends with an error where more than allowed comes.
-pub(super) struct Counted<R> {
+pub(super) struct HashingReader<R> {
     inner: R,
     hash: Sha256,
     bytes: u64,
@@ -37,7 +37,7 @@ pub(super) struct Counted<R> {
     exhausted: bool,
 }
 
-impl<R: Read> Counted<R> {
+impl<R: Read> HashingReader<R> {
     pub(super) fn new(inner: R, allowed: u64) -> Self {
         Self { inner, hash: Sha256::new(), bytes: 0, allowed, exhausted: false }
     }
@@ -54,7 +54,7 @@ impl<R: Read> Counted<R> {
     }
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.inner.read(buffer)?;
         self.bytes = self.bytes.saturating_add(length as u64);

@@ -102,7 +102,7 @@ impl Sandbox {
         self.0.path().join("layer")
     }
 
-    fn unpack(&self, bytes: &[u8]) -> Result<Unpacked, UnpackError> {
+    fn unpack(&self, bytes: &[u8]) -> Result<UnpackedLayer, UnpackError> {
         let result = unpack(bytes, bytes.len() as u64, &self.layer(), &[], &LIMITS);
         let outside: Vec<_> = fs::read_dir(self.0.path().join("outside"))
             .unwrap()
@@ -112,7 +112,7 @@ impl Sandbox {
         assert_eq!(fs::read_to_string(self.0.path().join("outside/secret")).unwrap(), "secret");
         assert_eq!(fs::read_dir(self.0.path()).unwrap().count(), 2);
         assert_eq!(fs::metadata(self.0.path().join("outside/secret")).unwrap().nlink(), 1);
-        assert!(!merged::is_opaque(&self.0.path().join("outside")));
+        assert!(!merged_view::is_opaque(&self.0.path().join("outside")));
         result
     }
 }
@@ -150,7 +150,7 @@ fn everything_about_a_file_is_kept() {
     let bytes = layer.bytes();
     let unpacked = sandbox.unpack(&bytes).unwrap();
     let (diff_id, length) = (Digest::of(&bytes), bytes.len() as u64);
-    assert_eq!(unpacked, Unpacked { diff_id, bytes: length, depends_on_lower: false });
+    assert_eq!(unpacked, UnpackedLayer { diff_id, bytes: length, depends_on_lower: false });
     let root = sandbox.layer();
     let su = fs::metadata(root.join("usr/su")).unwrap();
     assert_eq!(

@@ -1,7 +1,7 @@
 //! The directory that a layer is unpacked into.
 //!
 //! Every entry is created relative to a parent that was opened with `RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS`, so no write can leave the
-//! directory. Symbolic links are resolved beforehand by [`Merged`]. All paths are relative and contain neither `.` nor `..`.
+//! directory. Symbolic links are resolved beforehand by [`MergedView`]. All paths are relative and contain neither `.` nor `..`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -17,7 +17,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::attributes::{Attributes, clear_xattrs};
-use super::merged::{Merged, Node, OPAQUE};
+use super::merged_view::{MergedView, Node, OPAQUE};
 
 /// The mode of a directory that no layer lists.
 const DIRECTORY_MODE: u32 = 0o755;
@@ -26,7 +26,7 @@ const SET_GROUP_ID: u32 = 0o2000;
 pub(super) struct Tree {
     target: PathBuf,
     root: File,
-    merged: Merged,
+    merged: MergedView,
     /// The times of directories are set last, because creating an entry changes the time of its parent.
     times: BTreeMap<PathBuf, Timestamps>,
     /// Whiteouts, and directories that the archive has not listed.
@@ -48,7 +48,7 @@ impl Tree {
         Ok(Self {
             target: target.to_owned(),
             root: File::open(target)?,
-            merged: Merged::new(target, lower),
+            merged: MergedView::new(target, lower),
             times: BTreeMap::new(),
             unlisted: BTreeSet::new(),
             devices: BTreeSet::new(),

@@ -6,14 +6,14 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use podium_images::{Config, Mirror, Offer, Registry, save};
+use podium_images::{ArchiveUpload, Config, Mirror, Registry, save};
 
 use crate::{Machine, amd64, refused};
 
 /// Kills its process when dropped.
-struct Running(Child);
+struct ProcessGuard(Child);
 
-impl Drop for Running {
+impl Drop for ProcessGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -53,7 +53,7 @@ fn self_signed(folder: &Path) -> String {
 }
 
 /// Starts a registry that holds `team/app:1`, with TLS if the directory has a `cert.pem`. Returns its host and port.
-fn start_registry(folder: &Path) -> (Running, String) {
+fn start_registry(folder: &Path) -> (ProcessGuard, String) {
     make_image(folder);
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let has_tls = folder.join("cert.pem").exists();
@@ -71,7 +71,7 @@ fn start_registry(folder: &Path) -> (Running, String) {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let (running, host) = (Running(child), format!("127.0.0.1:{port}"));
+    let (running, host) = (ProcessGuard(child), format!("127.0.0.1:{port}"));
     wait_for_port(port);
     run(
         folder,
@@ -158,7 +158,7 @@ async fn saved_archive_loads_and_skopeo_reads_it() {
     let digest = save(&Config::default(), &name, &amd64(), &[], &path).await.unwrap();
     run(folder.path(), "skopeo copy oci-archive:a.tar dir:copy");
     let archive = fs::read(path).unwrap();
-    let offer = Offer { bytes: archive.len() as u64, name: None, platform: amd64() };
+    let offer = ArchiveUpload { bytes: archive.len() as u64, name: None, platform: amd64() };
     let machine = Machine::with(|it| it.limits.free_percent = 0, Mirror::default());
     machine.images.load(offer, futures::stream::iter([Ok(archive.into())])).await.unwrap();
     assert_eq!(machine.images.get(&name).unwrap().digest, digest);

@@ -1,13 +1,16 @@
 //! Files that are no container's image.
 
 use futures::TryStreamExt as _;
-use podium_images::{Digest, Place, PullError};
+use podium_images::{ArtifactSource, Digest, PullError};
 
 use super::server::TestRegistry;
 use super::{Machine, noise};
 
 /// The whole file, and how long it was said to be.
-async fn fetch(machine: &Machine, place: &Place) -> Result<(Vec<u8>, Option<u64>), PullError> {
+async fn fetch(
+    machine: &Machine,
+    place: &ArtifactSource,
+) -> Result<(Vec<u8>, Option<u64>), PullError> {
     let file = machine.images.file(place).await?;
     let add = |mut whole: Vec<u8>, piece: bytes::Bytes| async move {
         whole.extend_from_slice(&piece);
@@ -23,7 +26,7 @@ async fn file_is_whole_although_its_download_breaks() {
     let digest = Digest::of(&content);
     let path = format!("/v2/podium/blobs/{digest}");
     registry.put(&path, content.clone());
-    let place = Place::Blob("k8s.gcr.io/podium".parse().unwrap(), digest);
+    let place = ArtifactSource::Blob("k8s.gcr.io/podium".parse().unwrap(), digest);
     for whole_only in [false, true] {
         registry.change(|it| (it.break_off, it.whole_only) = (2, whole_only));
         let fetched = fetch(&machine, &place).await.unwrap();
@@ -39,11 +42,12 @@ async fn file_of_a_web_server_is_trusted_as_the_mirror_there() {
     let registry = TestRegistry::start().await;
     let (machine, content) = (Machine::of(&registry), noise(5_000));
     registry.put("/files/podium.efi", content.clone());
-    let url = |path: &str| Place::Url(format!("{}/files/{path}", registry.url()));
+    let url = |path: &str| ArtifactSource::Url(format!("{}/files/{path}", registry.url()));
     assert_eq!(fetch(&machine, &url("podium.efi")).await.unwrap().0, content);
     let refused = fetch(&machine, &url("another.efi")).await.unwrap_err().to_string();
     assert!(refused.contains("/files/another.efi: file not found"), "{refused}");
     let stranger = TestRegistry::start().await;
-    let refused = fetch(&machine, &Place::Url(stranger.url())).await.unwrap_err().to_string();
+    let refused =
+        fetch(&machine, &ArtifactSource::Url(stranger.url())).await.unwrap_err().to_string();
     assert!(refused.contains("certificate signed by unknown authority"), "{refused}");
 }

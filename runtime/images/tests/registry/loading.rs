@@ -4,7 +4,7 @@ use std::process::Command;
 
 use bytes::Bytes;
 use futures::stream;
-use podium_images::{LoadError, Offer};
+use podium_images::{ArchiveUpload, LoadError};
 use serde_json::Value;
 
 use super::*;
@@ -61,7 +61,7 @@ async fn load(
     name: Option<&str>,
 ) -> Result<Vec<ContainerImage>, LoadError> {
     let name = name.map(|name| name.parse().unwrap());
-    let offer = Offer { bytes: archive.len() as u64, name, platform: amd64() };
+    let offer = ArchiveUpload { bytes: archive.len() as u64, name, platform: amd64() };
     let pieces = archive.chunks(10_000).map(|piece| Ok(Bytes::copy_from_slice(piece)));
     machine.images.load(offer, stream::iter(pieces)).await
 }
@@ -201,7 +201,7 @@ async fn archive_that_is_wrong_is_refused_with_the_reason_and_names_nothing() {
 async fn archive_of_another_length_or_too_large_for_the_disk_is_refused() {
     let machine = offline();
     for (bytes, reason) in [(3, "more than 3"), (5, "1 bytes are missing"), (1 << 60, "to spare")] {
-        let offer = Offer { bytes, name: None, platform: amd64() };
+        let offer = ArchiveUpload { bytes, name: None, platform: amd64() };
         let body = stream::iter([Ok(Bytes::from_static(b"four"))]);
         let refused = machine.images.load(offer, body).await.unwrap_err().to_string();
         assert!(refused.contains(reason), "not {reason:?}, but {refused}");

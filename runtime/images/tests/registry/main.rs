@@ -5,7 +5,7 @@ mod endpoints;
 mod files;
 mod keyring;
 mod loading;
-mod neighbours;
+mod peer_to_peer;
 mod proxy;
 mod server;
 mod trust;

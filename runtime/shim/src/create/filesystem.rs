@@ -6,9 +6,9 @@ use std::{fs, io};
 
 use podium_shim_protocol::{ContainerConfig, Failure, FailureKind, Mount, POD_IDS};
 
-use super::Folder;
+use super::ContainerDir;
+use crate::confined_root::ConfinedRoot;
 use crate::identity::{self, Identity, IdentityError};
-use crate::inside::Inside;
 use crate::mount_points::{KERNEL_MOUNTS, MountTree, cannot_mount};
 use crate::pod::Pod;
 use crate::rootfs::{self, RootError};
@@ -19,7 +19,7 @@ use crate::{anonymous_volumes, failure};
 pub(super) fn prepare(
     pod: &Pod,
     config: &ContainerConfig,
-    folder: &Folder,
+    folder: &ContainerDir,
 ) -> Result<(Vec<Mount>, Identity), Failure> {
     let (root, staged) = (folder.root(), folder.staged());
     mount_root(pod, config, folder)?;
@@ -66,7 +66,7 @@ pub(super) fn prepare(
     Ok((mounts, identity))
 }
 
-fn mount_root(pod: &Pod, config: &ContainerConfig, folder: &Folder) -> Result<(), Failure> {
+fn mount_root(pod: &Pod, config: &ContainerConfig, folder: &ContainerDir) -> Result<(), Failure> {
     let (root, staged) = (folder.root(), folder.staged());
     for directory in [&root, &staged] {
         fs::create_dir_all(directory).map_err(failed("create", directory))?;
@@ -94,7 +94,7 @@ fn mount_root(pod: &Pod, config: &ContainerConfig, folder: &Folder) -> Result<()
 }
 
 fn identify(pod: &Pod, config: &ContainerConfig, root: &Path) -> Result<Identity, Failure> {
-    let image = Inside::open(root).map_err(failed("open", root))?;
+    let image = ConfinedRoot::open(root).map_err(failed("open", root))?;
     let identity = identity::decide(&image, &config.run_as).map_err(|error| {
         let kind = match error {
             IdentityError::NoUser(_) | IdentityError::NoGroup(_) | IdentityError::Reserved => {

@@ -7,9 +7,9 @@ use podium_shim_protocol::{
 use super::Server;
 use crate::client::Mode;
 use crate::container::{Container, State, signal};
-use crate::create::{Folder, state_root};
-use crate::founder::Namespace;
+use crate::create::{ContainerDir, state_root};
 use crate::log::Log;
+use crate::pause_process::Namespace;
 use crate::{create, exec, failure, terminal, time};
 
 impl Server {
@@ -130,7 +130,7 @@ impl Server {
         if !container.group.remove() {
             self.leftovers.push(container.group);
         }
-        Folder::of(&self.pod, id).clear(&state_root(&self.pod).join(id));
+        ContainerDir::of(&self.pod, id).clear(&state_root(&self.pod).join(id));
         self.tell(&Event::Removed { id: id.to_owned() });
         Ok(Reply::Done)
     }
@@ -184,7 +184,8 @@ impl Server {
         }
         for container in std::mem::take(&mut self.containers) {
             let _ = container.group.remove();
-            Folder::of(&self.pod, &container.id).clear(&state_root(&self.pod).join(&container.id));
+            ContainerDir::of(&self.pod, &container.id)
+                .clear(&state_root(&self.pod).join(&container.id));
         }
         if !self.pod.config.host_ipc {
             let _ = rustix::mount::unmount(&self.pod.shm, rustix::mount::UnmountFlags::DETACH);

@@ -15,14 +15,14 @@ use super::{StagingError, clear, stage};
 const TRIES: usize = 1_000;
 
 /// A volume beside a folder that no container may reach, and a place for staging.
-struct Folders {
+struct TestDirs {
     _dir: tempfile::TempDir,
     volume: PathBuf,
     outside: PathBuf,
     staged: PathBuf,
 }
 
-impl Folders {
+impl TestDirs {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [volume, outside, staged] =
@@ -63,7 +63,7 @@ fn in_own_mounts(work: impl FnOnce() + Send) {
 #[test]
 fn folder_that_is_swapped_with_a_link_all_the_while_never_leads_outside() {
     in_own_mounts(|| {
-        let folders = Folders::new();
+        let folders = TestDirs::new();
         let (folder, link) = (folders.volume.join("a"), folders.volume.join("b"));
         fs::create_dir_all(folder.join("deep")).unwrap();
         fs::write(folder.join("deep/own"), "").unwrap();
@@ -102,7 +102,7 @@ fn folder_that_is_swapped_with_a_link_all_the_while_never_leads_outside() {
 #[test]
 fn sub_path_stays_in_its_volume() {
     in_own_mounts(|| {
-        let folders = Folders::new();
+        let folders = TestDirs::new();
         symlink(&folders.outside, folders.volume.join("out")).unwrap();
         symlink("../outside", folders.volume.join("up")).unwrap();
         for sub_path in ["out", "out/secret", "up", "../outside", "a/../../outside", "/etc"] {
@@ -116,7 +116,7 @@ fn sub_path_stays_in_its_volume() {
 #[test]
 fn links_inside_lead_to_folders_and_files() {
     in_own_mounts(|| {
-        let folders = Folders::new();
+        let folders = TestDirs::new();
         // The layout of a ConfigMap's files.
         fs::create_dir(folders.volume.join("..1")).unwrap();
         fs::write(folders.volume.join("..1/key"), "value").unwrap();
@@ -132,7 +132,7 @@ fn links_inside_lead_to_folders_and_files() {
 #[test]
 fn missing_folders_are_as_open_as_the_volume() {
     in_own_mounts(|| {
-        let folders = Folders::new();
+        let folders = TestDirs::new();
         fs::set_permissions(&folders.volume, fs::Permissions::from_mode(0o2777)).unwrap();
         folders.stage("a/b").unwrap();
         for made in ["a", "a/b"] {
@@ -145,7 +145,7 @@ fn missing_folders_are_as_open_as_the_volume() {
 #[test]
 fn clearing_leaves_mounted_what_was_passed_on() {
     in_own_mounts(|| {
-        let folders = Folders::new();
+        let folders = TestDirs::new();
         mount_bind(&folders.volume, &folders.volume).unwrap();
         mount_change(&folders.volume, MountPropagationFlags::SHARED).unwrap();
         let mount = Mount { propagation: Propagation::Bidirectional, ..folders.mount("") };

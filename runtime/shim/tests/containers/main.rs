@@ -2,7 +2,7 @@
 //! that a machine may keep in v1, so their effect is shown on the shipped image instead; here only that a missing controller is
 //! an error exactly when it is asked for.
 
-mod life;
+mod lifecycle;
 mod mounts;
 mod namespaces;
 mod processes;

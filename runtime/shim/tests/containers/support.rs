@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use podium_shim_protocol::cgroup::Cgroup;
 use podium_shim_protocol::client::{Client, Subscription};
-use podium_shim_protocol::group::ControlGroup;
 use podium_shim_protocol::{
     ContainerConfig, ContainerState, Event, ExecExit, ExitRecord, Mount, PodConfig, PodStatus,
     paths, record,
@@ -28,7 +28,7 @@ pub(crate) struct TestPod {
 }
 
 /// What a finished process wrote and how it ended.
-pub(crate) struct Finished {
+pub(crate) struct ProcessOutput {
     pub(crate) exit: ExecExit,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -85,8 +85,8 @@ impl TestPod {
         self.folder.path()
     }
 
-    pub(crate) fn group(&self) -> ControlGroup {
-        ControlGroup::at(&self.config.cgroup)
+    pub(crate) fn group(&self) -> Cgroup {
+        Cgroup::at(&self.config.cgroup)
     }
 
     fn image(&self) -> PathBuf {
@@ -155,14 +155,14 @@ impl TestPod {
     }
 
     /// Runs a script to its end and returns how it ended and what it wrote.
-    pub(crate) fn run_to_end(&self, config: ContainerConfig) -> (ExitRecord, Finished) {
+    pub(crate) fn run_to_end(&self, config: ContainerConfig) -> (ExitRecord, ProcessOutput) {
         let id = config.id.clone();
         self.run(config);
         let record = self.wait_for_exit(&id);
         let (stdout, stderr) = (self.logged(&id, "stdout"), self.logged(&id, "stderr"));
         (
             record,
-            Finished {
+            ProcessOutput {
                 exit: ExecExit { code: record.code, signal: record.signal },
                 stdout,
                 stderr,
@@ -237,7 +237,7 @@ impl TestPod {
     }
 
     /// Runs a script in a container.
-    pub(crate) fn exec(&self, id: &str, script: &str, input: &str) -> Finished {
+    pub(crate) fn exec(&self, id: &str, script: &str, input: &str) -> ProcessOutput {
         use std::io::{Read as _, Write as _};
         let (stdin, mut typed) = std::io::pipe().unwrap();
         let (mut out_read, stdout) = std::io::pipe().unwrap();
@@ -252,7 +252,7 @@ impl TestPod {
         out_read.read_to_string(&mut stdout).unwrap();
         err_read.read_to_string(&mut stderr).unwrap();
         exec.set_timeout(Some(DEADLINE)).unwrap();
-        Finished { exit: exec.wait().unwrap(), stdout, stderr }
+        ProcessOutput { exit: exec.wait().unwrap(), stdout, stderr }
     }
 }
 

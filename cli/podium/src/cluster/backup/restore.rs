@@ -11,11 +11,13 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use futures::TryStreamExt as _;
 use podium_backup::Reader;
-use podium_backup::format::{Records, Root, Volume};
+use podium_backup::format::{BackupManifest, Records, Volume};
 use podium_backup::restore::{
-    Belongs, Moving, Rooms, belongs, needs_hold, next_revision, place, set_hold,
+    FreeSpace, KeyScope, ObjectRewriter, belongs, needs_hold, next_revision, place, set_hold,
 };
-use podium_backup::wire::{self, Beginning, Delivery, Phase, Piece, Restoring};
+use podium_backup::wire::{
+    self, Phase, RestoreProgress, RestoreRequest, VolumeChunk, VolumeDelivery,
+};
 use podium_client::https::Session;
 use podium_peer::frame;
 use serde::Serialize;
@@ -25,7 +27,7 @@ use super::path;
 use super::source::{Source, runtime};
 use crate::cluster::objects::{MACHINES, list, text};
 use crate::connect::api::{self, escaped};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
 /// Of one transaction: well within what the store takes, with a record of the largest size more.
@@ -53,7 +55,7 @@ pub(crate) struct Options {
     #[arg(long)]
     take_over: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 fn pair(text: &str) -> Result<(String, String), &'static str> {
@@ -66,13 +68,13 @@ struct Restore<'a> {
     api: &'a Api,
     reader: Reader<'a>,
     runtime: &'a tokio::runtime::Runtime,
-    root: &'a Root,
+    root: &'a BackupManifest,
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let ((key, shelf), api, runtime) = (options.source.open()?, options.at.api(dir)?, runtime()?);
     let reader = Reader { key: &key, shelf: &*shelf };
-    let begun: Option<Restoring> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
+    let begun: Option<RestoreProgress> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
     // The bucket may have a later backup by now.
     let unfinished =
         begun.as_ref().filter(|it| it.phase != Phase::Done).map(|it| it.backup.as_str());
@@ -96,7 +98,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         restore.begin(places, identity.clone())
     })?;
     if restoring.phase != Phase::Done {
-        let moving = Moving::new(&root, &restoring.places);
+        let moving = ObjectRewriter::new(&root, &restoring.places);
         let rest = (|| {
             steps.take("volumes", || {
                 root.volumes.iter().try_for_each(|it| restore.volume(&moving, it))
@@ -152,7 +154,7 @@ impl Restore<'_> {
         let (mut state, mut identity) = (self.reader.state(self.root), Records::new());
         while let Some(records) = self.runtime.block_on(state.try_next())? {
             is_external = is_external || records.iter().any(needs_hold);
-            identity.extend(records.into_iter().filter(|it| belongs(&it.0) == Belongs::Identity));
+            identity.extend(records.into_iter().filter(|it| belongs(&it.0) == KeyScope::Identity));
         }
         Ok((identity, is_external))
     }
@@ -161,7 +163,7 @@ impl Restore<'_> {
         &self,
         wished: &BTreeMap<String, String>,
     ) -> anyhow::Result<BTreeMap<String, String>> {
-        let mut rooms = Rooms::new();
+        let mut rooms = FreeSpace::new();
         if !self.root.volumes.is_empty() {
             progress::until(ROOM_PATIENCE, PAUSE, || {
                 let machines = self.api.items(MACHINES)?;
@@ -186,19 +188,20 @@ impl Restore<'_> {
         &self,
         places: BTreeMap<String, String>,
         identity: Records,
-    ) -> anyhow::Result<Restoring> {
+    ) -> anyhow::Result<RestoreProgress> {
         let revision = next_revision(self.root, jiff::Timestamp::now());
         let (backup, settings) = (self.root.name(), self.root.settings.clone());
-        let beginning = Beginning { backup, revision, settings, places, identity };
+        let beginning = RestoreRequest { backup, revision, settings, places, identity };
         Ok(serde_json::from_value(self.post(&path(wire::RESTORE), &beginning)?)?)
     }
 
-    fn volume(&self, moving: &Moving<'_>, volume: &Volume) -> anyhow::Result<()> {
+    fn volume(&self, moving: &ObjectRewriter<'_>, volume: &Volume) -> anyhow::Result<()> {
         let handle = &volume.handle;
         let (machine, file) = moving
             .file(volume)
             .with_context(|| format!("{handle} was left out when the restore began"))?;
-        let delivery = Delivery { backup: self.root.name(), machine: machine.to_owned(), file };
+        let delivery =
+            VolumeDelivery { backup: self.root.name(), machine: machine.to_owned(), file };
         let path = about(wire::VOLUME, &serde_json::to_string(&delivery)?);
         let send = || {
             // What the machine has already is not asked for.
@@ -208,9 +211,9 @@ impl Restore<'_> {
             if answer.status == 100 {
                 let mut parts = self.reader.parts(volume);
                 while let Some((at, data)) = self.runtime.block_on(parts.try_next())? {
-                    self.say(&mut session, &Piece::Bytes(at, data.into()))?;
+                    self.say(&mut session, &VolumeChunk::Bytes(at, data.into()))?;
                 }
-                self.say(&mut session, &Piece::End)?;
+                self.say(&mut session, &VolumeChunk::End)?;
                 session.say(b"0\r\n\r\n")?;
                 answer = session.answer()?;
             }
@@ -220,19 +223,19 @@ impl Restore<'_> {
     }
 
     /// One frame, as one chunk of the body.
-    fn say(&self, session: &mut Session, piece: &Piece) -> anyhow::Result<()> {
+    fn say(&self, session: &mut Session, piece: &VolumeChunk) -> anyhow::Result<()> {
         let mut bytes = Vec::new();
         self.runtime.block_on(frame::say(&mut bytes, piece, LIMIT))?;
         session.say(&[format!("{:x}\r\n", bytes.len()).as_bytes(), &bytes, b"\r\n"].concat())
     }
 
-    fn objects(&self, moving: &Moving<'_>, is_held: bool) -> anyhow::Result<()> {
+    fn objects(&self, moving: &ObjectRewriter<'_>, is_held: bool) -> anyhow::Result<()> {
         let (mut state, path) =
             (self.reader.state(self.root), about(wire::RECORDS, &self.root.name()));
         let (mut batch, mut bytes, mut read) = (Records::new(), 0, 0);
         while let Some(records) = self.runtime.block_on(state.try_next())? {
             read += records.len() as u64;
-            for (key, value) in records.into_iter().filter(|it| belongs(&it.0) == Belongs::Objects)
+            for (key, value) in records.into_iter().filter(|it| belongs(&it.0) == KeyScope::Objects)
             {
                 bytes += key.len() + value.len();
                 let rewritten = moving.rewrite(key, value)?;

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use podium_backup::archive::Archive;
-use podium_backup::{Bucket, Key, Shelf};
-use podium_client::exit::Exit;
-use podium_tls::{Proxy, Trust};
+use podium_backup::{Bucket, Key, ObjectSource};
+use podium_client::exit::ExitReason;
+use podium_tls::{Proxy, TrustStore};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 
 const HEADING: &str = "S3 options";
@@ -54,7 +54,7 @@ pub(super) fn read_key(file: &Path) -> anyhow::Result<Key> {
 }
 
 impl Source {
-    pub(super) fn open(&self) -> anyhow::Result<(Key, Box<dyn Shelf>)> {
+    pub(super) fn open(&self) -> anyhow::Result<(Key, Box<dyn ObjectSource>)> {
         let key = self.key.read()?;
         let Some(place) = self.from.strip_prefix("s3://") else {
             let file = std::fs::File::open(&self.from).with_context(|| self.from.clone())?;
@@ -65,7 +65,7 @@ impl Source {
             endpoint: self
                 .s3_endpoint
                 .clone()
-                .ok_or_else(|| Exit::Usage.because("a bucket needs --s3-endpoint"))?,
+                .ok_or_else(|| ExitReason::Usage.because("a bucket needs --s3-endpoint"))?,
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
             region: self.s3_region.clone(),
@@ -73,10 +73,11 @@ impl Source {
             ..BackupBucket::default()
         };
         let variable = |name: &str| {
-            std::env::var(name).map_err(|_| Exit::Usage.because(format!("a bucket needs ${name}")))
+            std::env::var(name)
+                .map_err(|_| ExitReason::Usage.because(format!("a bucket needs ${name}")))
         };
         let access = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
-        let client = podium_tls::http_client(Trust::system(), &Proxy::from_env()).build()?;
+        let client = podium_tls::http_client(TrustStore::system(), &Proxy::from_env()).build()?;
         let bucket = Bucket::new(client, &at, access, &key)?;
         Ok((key, Box::new(bucket)))
     }

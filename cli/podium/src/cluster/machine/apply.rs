@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{Machine, read_config};
+use super::{MachineArgs, read_config};
 use crate::cluster::objects::{list, text};
 use crate::connect::{Api, api};
 use crate::{output, progress};
@@ -23,7 +23,7 @@ const LOOK: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    machine: Machine,
+    machine: MachineArgs,
     /// New machine config file.
     #[arg(long, short)]
     file: PathBuf,
@@ -45,7 +45,7 @@ struct Config {
 }
 
 impl Config {
-    fn of(dir: &Path, machine: &Machine) -> anyhow::Result<Self> {
+    fn of(dir: &Path, machine: &MachineArgs) -> anyhow::Result<Self> {
         Ok(Self { api: machine.at.api(dir)?, path: format!("{}/config", machine.path()) })
     }
 
@@ -60,13 +60,13 @@ impl Config {
 }
 
 /// Prints it.
-pub(super) fn show(dir: &Path, machine: &Machine) -> anyhow::Result<()> {
+pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let config = Config::of(dir, machine)?.look()?;
     output::tell(&config, text(&config, "/text"))
 }
 
 /// Keeps the one that is in force.
-pub(super) fn confirm(dir: &Path, machine: &Machine) -> anyhow::Result<()> {
+pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let config = Config::of(dir, machine)?;
     let now = config.look()?;
     if let Some(undone) = now["undone"].as_str() {

@@ -7,10 +7,10 @@ use podium_client::conditions::is_ready;
 use serde_json::{Value, json};
 
 use crate::cluster::objects::{MACHINES, NODES, address, text, votes};
-use crate::connect::Where;
+use crate::connect::ClusterArgs;
 use crate::output;
 
-pub(super) fn run(dir: &Path, at: &Where) -> anyhow::Result<()> {
+pub(super) fn run(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
     let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
     let ready = nodes.iter().filter(|it| is_ready(it)).map(|it| text(it, "/metadata/name"));

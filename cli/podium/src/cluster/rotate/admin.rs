@@ -14,12 +14,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
 use podium_client::credentials::{Credentials, NewKey};
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
 use serde_json::json;
 
 use super::{PATH, PAUSE, order};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
 use crate::{output, progress, secret};
 
@@ -33,7 +33,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<()> {
@@ -41,7 +41,7 @@ pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<(
     let (old, has_key) = (api.context(), api.read(PATH)?["byAdministratorKey"] == true);
     let old_key = kubeconfig::pem(&old.user, "client-key")?.filter(|_| has_key);
     if old_key.is_none() && out.is_none() {
-        return Err(Exit::Usage.because(
+        return Err(ExitReason::Usage.because(
             "you do not have the administrator's key: say with --out where the new one goes",
         ));
     }

@@ -10,8 +10,8 @@ use console::{Key, Term};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use super::frame::{self, View};
-use super::sight::{Order, Sight};
+use super::render::{self, View};
+use super::snapshot::{ClusterSnapshot, SortOrder};
 use crate::progress;
 
 /// The other screen, without a cursor and without wrapping; and back (xterm's modes 1049, 25 and 7).
@@ -20,18 +20,18 @@ const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// How long another size of the window, or a signal, may go unnoticed.
 const TURN: Duration = Duration::from_millis(200);
 
-enum News {
+enum UiEvent {
     Key(Key),
-    Sight(anyhow::Result<Sight>),
+    Sight(anyhow::Result<ClusterSnapshot>),
     End,
 }
 
 /// Shows `first`, and then what `look` finds, until the user has enough.
 pub(super) fn show(
-    first: Sight,
-    order: Order,
+    first: ClusterSnapshot,
+    order: SortOrder,
     interval: Duration,
-    look: impl Fn() -> anyhow::Result<Sight> + Send + 'static,
+    look: impl Fn() -> anyhow::Result<ClusterSnapshot> + Send + 'static,
 ) -> anyhow::Result<()> {
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGHUP, SIGINT, SIGTERM] {
@@ -47,7 +47,7 @@ pub(super) fn show(
             // A large or busy cluster is left alone for at least half of the time.
             std::thread::sleep(interval.max(took));
             let begun = Instant::now();
-            if tell.send(News::Sight(progress::silently(&look))).is_err() {
+            if tell.send(UiEvent::Sight(progress::silently(&look))).is_err() {
                 return;
             }
             took = begun.elapsed();
@@ -57,9 +57,9 @@ pub(super) fn show(
 }
 
 fn draw(
-    mut sight: Sight,
+    mut sight: ClusterSnapshot,
     mut view: View,
-    news: &Receiver<News>,
+    news: &Receiver<UiEvent>,
     stop: &AtomicBool,
 ) -> anyhow::Result<()> {
     let (term, mut drawn) = (Term::stdout(), None);
@@ -68,16 +68,16 @@ fn draw(
         (view.rows, view.columns) = (rows.into(), columns.into());
         if drawn.as_ref() != Some(&view) {
             sight.sort(view.order);
-            let (lines, scrolled) = frame::fitted(&sight, &view);
+            let (lines, scrolled) = render::fitted(&sight, &view);
             view.scrolled = scrolled;
             write(&format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")))?;
             drawn = Some(view.clone());
         }
         match news.recv_timeout(TURN) {
-            Ok(News::Key(key)) => press(&mut view, &key),
-            Ok(News::Sight(Ok(new))) => (sight, view.stale, drawn) = (new, None, None),
-            Ok(News::Sight(Err(error))) => view.stale = Some(format!("{error:#}")),
-            Ok(News::End) => break,
+            Ok(UiEvent::Key(key)) => press(&mut view, &key),
+            Ok(UiEvent::Sight(Ok(new))) => (sight, view.stale, drawn) = (new, None, None),
+            Ok(UiEvent::Sight(Err(error))) => view.stale = Some(format!("{error:#}")),
+            Ok(UiEvent::End) => break,
             Err(_) => {}
         }
     }
@@ -85,24 +85,24 @@ fn draw(
 }
 
 /// Reads nothing behind the key that ends it: that is the shell's.
-fn read_keys(tell: &Sender<News>) {
+fn read_keys(tell: &Sender<UiEvent>) {
     let term = Term::stdout();
     while let Ok(key) = term.read_key_raw() {
-        if matches!(key, Key::Char('q') | Key::CtrlC) || tell.send(News::Key(key)).is_err() {
+        if matches!(key, Key::Char('q') | Key::CtrlC) || tell.send(UiEvent::Key(key)).is_err() {
             break;
         }
     }
     // If nobody hears it, it has ended already.
-    let _ = tell.send(News::End);
+    let _ = tell.send(UiEvent::End);
 }
 
 fn press(view: &mut View, key: &Key) {
     let (order, at, page) = (view.order, view.scrolled, view.rows / 3);
     (view.order, view.scrolled) = match key {
-        Key::Char('c') => (Order::Cpu, 0),
-        Key::Char('m') => (Order::Memory, 0),
-        Key::Char('r') => (Order::Restarts, 0),
-        Key::Char('n') => (Order::Name, 0),
+        Key::Char('c') => (SortOrder::Cpu, 0),
+        Key::Char('m') => (SortOrder::Memory, 0),
+        Key::Char('r') => (SortOrder::Restarts, 0),
+        Key::Char('n') => (SortOrder::Name, 0),
         Key::ArrowDown | Key::Char('j') => (order, at + 1),
         Key::ArrowUp | Key::Char('k') => (order, at.saturating_sub(1)),
         Key::PageDown | Key::Char(' ') => (order, at + page),

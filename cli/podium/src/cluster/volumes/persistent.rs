@@ -1,6 +1,6 @@
 //! The table of PersistentVolumes, of every storage class.
 
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use serde_json::{Value, json};
 
 use crate::cluster::objects::text;
@@ -13,7 +13,7 @@ const NODE: &str = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpress
 /// Returns the list as JSON and as text. A user who may read only ReplicatedVolumes gets a notice instead of an error.
 pub(super) fn list(api: &Api) -> anyhow::Result<(Value, String)> {
     let volumes = match api.items("/api/v1/persistentvolumes") {
-        Err(error) if Exit::of(&error) == Exit::Denied => {
+        Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
             return Ok((Value::Null, format!("Cannot list persistent volumes: {error:#}\n")));
         }
         volumes => volumes?.iter().map(summary).collect::<Vec<_>>(),

@@ -11,10 +11,10 @@ use podium_local_cluster::Cluster;
 use podium_local_cluster::Snapshot;
 use podium_local_cluster::console::Console;
 use podium_local_cluster::fault::Fault;
-use podium_local_cluster::links::{End, describe, machine_name};
+use podium_local_cluster::links::{LinkEnd, describe, machine_name};
 
-use super::{SHUT_DOWN_LIMIT, Turn};
-use crate::rig::boot::Boot;
+use super::{LoopControl, SHUT_DOWN_LIMIT};
+use crate::rig::boot::BootProgress;
 use crate::rig::control::{Connection, Event, MachineStatus, Request, RigStatus};
 
 /// A client that does not say what it wants is not waited for longer.
@@ -23,25 +23,25 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 /// A rig and what its owner knows of it.
 pub(super) struct RigState {
     pub(super) cluster: Cluster,
-    machines: Vec<Heard>,
+    machines: Vec<ConsoleState>,
     /// The machines that are meant to be on.
     wanted: BTreeSet<u16>,
     captures: BTreeMap<u64, Capture>,
     next_capture: u64,
 }
 
-struct Heard {
+struct ConsoleState {
     console: Console,
-    boot: Boot,
+    boot: BootProgress,
     boots: u32,
 }
 
 impl RigState {
     pub(super) fn new(mut cluster: Cluster) -> Self {
         let wanted = cluster.on().into_iter().collect();
-        let heard = |machine: &podium_local_cluster::vm::Vm| Heard {
+        let heard = |machine: &podium_local_cluster::vm::Vm| ConsoleState {
             console: Console::open(&machine.console()),
-            boot: Boot::default(),
+            boot: BootProgress::default(),
             boots: machine.boots(),
         };
         let machines = cluster.machines().iter().map(heard).collect();
@@ -56,7 +56,7 @@ impl RigState {
             if machine.boots() != heard.boots {
                 heard.boots = machine.boots();
                 heard.console = Console::open(&machine.console());
-                heard.boot = Boot::default();
+                heard.boot = BootProgress::default();
             }
             let lines = heard.console.lines();
             news.extend(lines.iter().filter_map(|line| Some((index, heard.boot.hear(line)?))));
@@ -65,7 +65,7 @@ impl RigState {
     }
 
     /// What each machine's boot took.
-    pub(super) fn boots(&self) -> impl Iterator<Item = &Boot> {
+    pub(super) fn boots(&self) -> impl Iterator<Item = &BootProgress> {
         self.machines.iter().map(|heard| &heard.boot)
     }
 
@@ -76,14 +76,14 @@ impl RigState {
     }
 
     /// Answers one request.
-    pub(super) fn answer(&mut self, client: &mut Connection) -> anyhow::Result<Turn> {
+    pub(super) fn answer(&mut self, client: &mut Connection) -> anyhow::Result<LoopControl> {
         client.stream().set_read_timeout(Some(REQUEST_LIMIT))?;
-        let Some(request) = client.receive()? else { return Ok(Turn::Next) };
+        let Some(request) = client.receive()? else { return Ok(LoopControl::Next) };
         let is_down = matches!(request, Request::Down { .. });
         let answer = self.obey(request);
         let ends = is_down && answer.is_ok();
         let _ = client.send(&answer.unwrap_or_else(|error| Event::Failed(format!("{error:#}"))));
-        Ok(if ends { Turn::Down } else { Turn::Next })
+        Ok(if ends { LoopControl::Down } else { LoopControl::Next })
     }
 
     fn obey(&mut self, request: Request) -> anyhow::Result<Event> {
@@ -109,12 +109,12 @@ impl RigState {
         done
     }
 
-    fn capture(&mut self, between: &[End]) -> anyhow::Result<Event> {
-        let machines = (0..).take(self.machines.len()).map(End::Machine);
-        let all: Vec<End> = machines.chain([End::Host]).collect();
+    fn capture(&mut self, between: &[LinkEnd]) -> anyhow::Result<Event> {
+        let machines = (0..).take(self.machines.len()).map(LinkEnd::Machine);
+        let all: Vec<LinkEnd> = machines.chain([LinkEnd::Host]).collect();
         let ends = if between.is_empty() { &all } else { between };
         for end in ends {
-            if let End::Machine(index) = end {
+            if let LinkEnd::Machine(index) = end {
                 self.cluster.existing(*index)?;
             }
         }

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::bgp::Path;
+use crate::bgp::PathAttributes;
 
 const fn second(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -55,7 +55,7 @@ fn a_number_of_four_bytes_is_told_as_a_capability() {
 #[test]
 fn routes_of_the_sessions_family_are_told_once_and_withdrawn() {
     let mut session = established(peer("192.0.2.1", 64512), "192.0.2.10");
-    let path = Path { communities: vec![0xfc00_0064], last_resort: false };
+    let path = PathAttributes { communities: vec![0xfc00_0064], last_resort: false };
     let mut routes = Routes::from([(ip("198.51.100.7"), path.clone()), (ip("fd00::7"), path)]);
     let mut told = |routes: &Routes| {
         assert_eq!(session.advance(routes, second(1)), Ok(()));
@@ -73,7 +73,7 @@ fn routes_of_the_sessions_family_are_told_once_and_withdrawn() {
 #[test]
 fn within_one_system_a_route_has_a_preference_and_no_path() {
     let mut session = established(peer("fd00::1", 4_200_000_000), "fd00::a");
-    let routes = Routes::from([(ip("fd01::7"), Path::default())]);
+    let routes = Routes::from([(ip("fd01::7"), PathAttributes::default())]);
     let (hop, host) = (format!("fd00{:028x}", 10), format!("80fd01{:028x}", 7));
     assert_eq!(session.advance(&routes, second(1)), Ok(()));
     assert_eq!(session.advance(&Routes::new(), second(1)), Ok(()));
@@ -94,21 +94,21 @@ fn both_ends_show_that_they_live_within_the_shorter_hold_time() {
     assert_eq!(said(&mut session), ["04"]);
     assert_eq!(session.hear(&message::keepalive(), second(2)), Ok(()));
     assert_eq!(session.advance(&Routes::new(), second(4)), Ok(()));
-    assert_eq!(session.advance(&Routes::new(), second(5)), Err(Ending::Silent));
+    assert_eq!(session.advance(&Routes::new(), second(5)), Err(CloseReason::Silent));
     assert_eq!(said(&mut session), ["04", "030400"]);
 }
 
 #[test]
 fn a_router_that_does_not_fit_is_told_why() {
     let ours = peer("192.0.2.1", 64512);
-    let family = Ending::Lacks("routes of the family of its address");
+    let family = CloseReason::Lacks("routes of the family of its address");
     for (bytes, ending, told) in [
-        (greeting(Peer { asn: 7, ..ours }, 9), Ending::OtherSystem(7), Some("030202")),
-        (greeting(ours, 2), Ending::Malformed([2, 6]), Some("030206")),
+        (greeting(Peer { asn: 7, ..ours }, 9), CloseReason::OtherSystem(7), Some("030202")),
+        (greeting(ours, 2), CloseReason::Malformed([2, 6]), Some("030206")),
         (greeting(peer("fd00::1", 64512), 9), family, Some("030207")),
-        (message::keepalive(), Ending::Malformed([5, 1]), Some("030501")),
-        (b"HTTP/1.1 400 Bad Request".to_vec(), Ending::Malformed([1, 1]), Some("030101")),
-        (message::notification([2, 2]), Ending::Told([2, 2]), None),
+        (message::keepalive(), CloseReason::Malformed([5, 1]), Some("030501")),
+        (b"HTTP/1.1 400 Bad Request".to_vec(), CloseReason::Malformed([1, 1]), Some("030101")),
+        (message::notification([2, 2]), CloseReason::Told([2, 2]), None),
     ] {
         let mut session = Session::new(ours, ip("192.0.2.10"), second(0));
         session.take_output();

@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use crate::Limits;
-use crate::expressions::Stopped;
+use crate::expressions::EvaluationAborted;
 use crate::wire::{self, ANSWER_BYTES_MAX, Request};
 
 /// Of the schemas that a child knows, as JSON: a hundred large ones. Beyond it, it forgets all.
@@ -30,7 +30,7 @@ const WEIGHED_EVERY: Duration = Duration::from_millis(50);
 
 /// Why no answer came.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum End {
+pub(super) enum WorkerFailure {
     /// Clients know this by Kubernetes' words.
     #[error("operation cancelled: actual cost limit exceeded (too much time of a processor)")]
     Slow,
@@ -48,8 +48,8 @@ pub(super) enum End {
     Unborn(#[from] io::Error),
 }
 
-impl From<End> for Stopped {
-    fn from(end: End) -> Self {
+impl From<WorkerFailure> for EvaluationAborted {
+    fn from(end: WorkerFailure) -> Self {
         Self(end.to_string())
     }
 }
@@ -117,7 +117,7 @@ impl Process {
         &mut self,
         request: &[u8],
         schema: Option<&Arc<Value>>,
-    ) -> Result<Vec<u8>, End> {
+    ) -> Result<Vec<u8>, WorkerFailure> {
         let began = Instant::now();
         if let Some(schema) = schema.filter(|it| !self.schemas.contains_key(&number_of(it))) {
             let (number, alone) = (number_of(schema), self.schema_bytes > SCHEMA_BYTES_MAX);
@@ -136,13 +136,13 @@ impl Process {
         answer
     }
 
-    async fn exchange(&mut self, request: &[u8]) -> Result<Vec<u8>, End> {
+    async fn exchange(&mut self, request: &[u8]) -> Result<Vec<u8>, WorkerFailure> {
         let socket = &mut self.socket;
         let answer = async {
             socket.write_all(request).await?;
             let length = socket.read_u32_le().await? as usize;
             if length > ANSWER_BYTES_MAX {
-                return Ok(Err(End::Wordy));
+                return Ok(Err(WorkerFailure::Wordy));
             }
             let mut answer = vec![0; length];
             socket.read_exact(&mut answer).await?;
@@ -152,6 +152,10 @@ impl Process {
             return answer;
         }
         let signal = self.child.wait().await.ok().and_then(|status| status.signal());
-        Err(if signal == Some(Signal::SIGKILL as i32) { End::Slow } else { End::Crashed })
+        Err(if signal == Some(Signal::SIGKILL as i32) {
+            WorkerFailure::Slow
+        } else {
+            WorkerFailure::Crashed
+        })
     }
 }

@@ -4,10 +4,10 @@ use jiff::Timestamp;
 use podium_types::time::time_of;
 use serde_json::Value;
 
-use super::{Ailment, CRASHING, Pod, STARTING, UNREADY, UNSTARTED, image};
+use super::{CRASHING, Pod, PodProblem, STARTING, UNREADY, UNSTARTED, image};
 use crate::Reason;
-use crate::glance::{changed, condition, text};
-use crate::place::Said;
+use crate::namespace::EventSummary;
+use crate::summary::{changed, condition, text};
 use crate::trouble::{Finding, Severity, quote, word};
 
 /// A container that has run for so long since its last end is over it; its node thinks the same.
@@ -18,7 +18,7 @@ const WARMS_UP_SECONDS: i64 = 30;
 const NOT_ITS_FAULT: [&str; 3] = ["ContainerStatusUnknown", "NodeShutdown", "Unknown"];
 
 /// The worst of what is wrong with the containers of a pod that is not over.
-pub(super) fn examine(pod: Pod<'_, '_>) -> Option<Ailment> {
+pub(super) fn examine(pod: Pod<'_, '_>) -> Option<PodProblem> {
     let found = pod.statuses().filter_map(|status| {
         let unstarted = unstarted(pod, status).map(|it| (UNSTARTED, it));
         unstarted.or_else(|| crashing(pod, status)).or_else(|| unready(pod, status))
@@ -77,7 +77,7 @@ fn unstarted(pod: Pod<'_, '_>, status: &Value) -> Option<Finding> {
     }
 }
 
-fn crashing(pod: Pod<'_, '_>, status: &Value) -> Option<Ailment> {
+fn crashing(pod: Pod<'_, '_>, status: &Value) -> Option<PodProblem> {
     let (state, restarts) = (&status["state"], status["restartCount"].as_i64().unwrap_or_default());
     let is_between = state["terminated"].is_object();
     let end = if is_between { &state["terminated"] } else { &status["lastState"]["terminated"] };
@@ -154,7 +154,7 @@ fn out_of_memory(pod: Pod<'_, '_>, status: &Value) -> Finding {
     }
 }
 
-fn unready(pod: Pod<'_, '_>, status: &Value) -> Option<Ailment> {
+fn unready(pod: Pod<'_, '_>, status: &Value) -> Option<PodProblem> {
     let began =
         time_of(&status["state"]["running"]["startedAt"]).filter(|_| status["ready"] != true);
     let kind = if status["started"] == false { "Startup" } else { "Readiness" };
@@ -188,7 +188,7 @@ fn said(
     reason: &str,
     begins: &str,
     since: Option<Timestamp>,
-) -> Option<Said> {
+) -> Option<EventSummary> {
     let part = format!("{{{}}}", text(status, &["name"]));
     pod.place.said(pod.object, reason, |event| {
         text(event, &["involvedObject", "fieldPath"]).ends_with(&part)

@@ -7,7 +7,7 @@ use podium_types::object::{creation_timestamp, list_at};
 
 use super::Pod;
 use crate::Reason;
-use crate::glance::{holds, text};
+use crate::summary::{holds, text};
 use crate::trouble::{Finding, quote, word};
 
 /// More Secrets than this are not looked into.

@@ -6,26 +6,26 @@ use futures::future::BoxFuture;
 use podium_types::cidr::Cidr;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr;
-use podium_types::kinds::podium::address_pool::{AddressPool, Span};
+use podium_types::kinds::podium::address_pool::{AddressPool, AddressRange};
 use podium_types::kinds::podium::announcement::Announcement;
 use podium_types::validation::{Cause, CauseReason};
 use podium_types::{GroupResource, ObjectKey, from_value, object};
 use serde_json::Value;
 
-use super::{Operation, Review, Validating};
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
 /// Addresses, and whose they are.
-type Owned = (Span, String);
+type OwnedRange = (AddressRange, String);
 
 /// See the module.
 #[derive(Debug)]
 pub struct AddressPools;
 
-impl Validating for AddressPools {
+impl ValidatingPlugin for AddressPools {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -47,7 +47,7 @@ impl Validating for AddressPools {
     }
 }
 
-fn check_pool(review: Review<'_>, pool: &Value) -> Option<Cause> {
+fn check_pool(review: AdmissionRequest<'_>, pool: &Value) -> Option<Cause> {
     let config = review.pipeline.config();
     let mut others = pools(review, object::name(pool));
     others.extend(owned(config.service_cidr, "Services"));
@@ -57,7 +57,7 @@ fn check_pool(review: Review<'_>, pool: &Value) -> Option<Cause> {
 }
 
 /// The API takes nobody's address away.
-fn check_api(review: Review<'_>, pool: &Value) -> Option<Cause> {
+fn check_api(review: AdmissionRequest<'_>, pool: &Value) -> Option<Cause> {
     let address = from_value::<AddressPool>(pool).ok()?.spec.api_address?;
     let given = review.state.get(&Announcement::key(address).storage_key());
     let given = given.and_then(|it| serde_json::from_slice::<Announcement>(&it.value).ok());
@@ -75,7 +75,7 @@ fn check_api(review: Review<'_>, pool: &Value) -> Option<Cause> {
     Some(invalid("spec.apiAddress", &format!("\"{address}\": the {owner} has it")))
 }
 
-pub(super) fn overlap(field: &str, own: &[Owned], others: &[Owned]) -> Option<Cause> {
+pub(super) fn overlap(field: &str, own: &[OwnedRange], others: &[OwnedRange]) -> Option<Cause> {
     own.iter().find_map(|(span, _)| {
         let (other, whose) = others.iter().find(|(other, _)| other.overlaps(*span))?;
         Some(invalid(field, &format!("\"{span}\": overlaps {other}, the addresses of {whose}")))
@@ -88,26 +88,26 @@ pub(super) fn invalid(field: &str, why: &str) -> Cause {
 }
 
 /// What all pools have but that of this name.
-pub(super) fn pools(review: Review<'_>, but: &str) -> Vec<Owned> {
+pub(super) fn pools(review: AdmissionRequest<'_>, but: &str) -> Vec<OwnedRange> {
     let pools = all(review, &resources::ADDRESS_POOLS);
     pools.iter().filter(|pool| object::name(pool) != but).flat_map(of_pool).collect()
 }
 
-fn of_pool(pool: &Value) -> Vec<Owned> {
+fn of_pool(pool: &Value) -> Vec<OwnedRange> {
     let spec = from_value::<AddressPool>(pool).unwrap_or_default().spec;
     spec.spans().map(|span| (span, format!("the AddressPool {}", object::name(pool)))).collect()
 }
 
-fn of_range(range: &Value) -> Vec<Owned> {
+fn of_range(range: &Value) -> Vec<OwnedRange> {
     let services = service_cidr::ranges(range).filter_map(|it| owned(it, "Services"));
     services.chain(service_cidr::pod_range(range).and_then(|it| owned(it, "pods"))).collect()
 }
 
-pub(super) fn owned(range: Cidr, whose: &str) -> Option<Owned> {
-    Some((Span::network(&range.to_string())?, whose.to_owned()))
+pub(super) fn owned(range: Cidr, whose: &str) -> Option<OwnedRange> {
+    Some((AddressRange::network(&range.to_string())?, whose.to_owned()))
 }
 
-pub(super) fn all(review: Review<'_>, resource: &GroupResource) -> Vec<Value> {
+pub(super) fn all(review: AdmissionRequest<'_>, resource: &GroupResource) -> Vec<Value> {
     let prefix = ObjectKey::prefix(resource, None);
     let records = review.state.range(&prefix);
     records.filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()

@@ -6,7 +6,7 @@ use podium_types::object;
 use podium_types::validation::{Cause, CauseReason};
 use serde_json::{Value, json};
 
-use super::{Mutating, Operation, Review, Validating};
+use super::{AdmissionRequest, MutatingPlugin, Operation, ValidatingPlugin};
 use crate::authentication::certificate_request::{CLIENT_SIGNER, CertificateRequest};
 use crate::authentication::{MASTERS, user_info};
 use crate::status::Status;
@@ -15,10 +15,10 @@ use crate::status::Status;
 #[derive(Debug)]
 pub struct CertificateRequests;
 
-impl Mutating for CertificateRequests {
+impl MutatingPlugin for CertificateRequests {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         request: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -59,10 +59,10 @@ fn note_times(request: &mut Value, old: Option<&Value>, now: &Value) {
     }
 }
 
-impl Validating for CertificateRequests {
+impl ValidatingPlugin for CertificateRequests {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         request: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

@@ -6,7 +6,7 @@ use podium_types::kind::resources;
 use podium_types::{object, time};
 use serde_json::Value;
 
-use super::{Mutating, Review};
+use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
 /// Times of an event in whole seconds.
@@ -18,10 +18,10 @@ const MICRO_TIMES: [&[&str]; 2] = [&["eventTime"], &["series", "lastObservedTime
 #[derive(Debug)]
 pub struct EventTimes;
 
-impl Mutating for EventTimes {
+impl MutatingPlugin for EventTimes {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         event: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

@@ -8,7 +8,7 @@ use podium_types::kind::resources;
 use podium_types::object;
 use serde_json::Value;
 
-use super::{Operation, Review, Validating};
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::authorization::{Attributes, Decision, Subject};
 use crate::status::Status;
 
@@ -16,10 +16,10 @@ use crate::status::Status;
 #[derive(Debug)]
 pub struct ExternalIps;
 
-impl Validating for ExternalIps {
+impl ValidatingPlugin for ExternalIps {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         service: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

@@ -5,11 +5,11 @@ use podium_store::View;
 use podium_types::kind::resources;
 use podium_types::kinds::core::pod::RESIZE;
 use podium_types::quantity::Quantity;
-use podium_types::requirements::{Amounts, Bound, amounts};
+use podium_types::requirements::{RequirementKind, ResourceAmounts, amounts};
 use podium_types::{ObjectKey, object, storage};
 use serde_json::{Map, Value};
 
-use super::{Mutating, Review, Validating};
+use super::{AdmissionRequest, MutatingPlugin, ValidatingPlugin};
 use crate::status::Status;
 
 /// Says on a pod what it was given.
@@ -21,10 +21,10 @@ const CONTAINERS: [(&str, &str); 2] =
 #[derive(Debug)]
 pub struct LimitRanger;
 
-impl Mutating for LimitRanger {
+impl MutatingPlugin for LimitRanger {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         pod: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -42,10 +42,10 @@ impl Mutating for LimitRanger {
     }
 }
 
-impl Validating for LimitRanger {
+impl ValidatingPlugin for LimitRanger {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         asking: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -121,11 +121,18 @@ fn fill(resources: &mut Map<String, Value>, bound: &str, defaults: &Value) -> Ve
 /// What a pod asks for that one item of a LimitRange does not allow.
 fn check_pod(pod: &Value, limit: &Value) -> Vec<String> {
     let spec = object::at(pod, &["spec"]);
-    let asked: Vec<(Amounts, Amounts)> = match limit["type"].as_str() {
-        Some("Pod") => vec![(Bound::Requests.of_pod(spec), Bound::Limits.of_pod(spec))],
+    let asked: Vec<(ResourceAmounts, ResourceAmounts)> = match limit["type"].as_str() {
+        Some("Pod") => {
+            vec![(RequirementKind::Requests.of_pod(spec), RequirementKind::Limits.of_pod(spec))]
+        }
         Some("Container") => {
             let containers = CONTAINERS.iter().flat_map(|(list, _)| object::list_at(spec, &[list]));
-            let of = |it| (Bound::Requests.of_container(it), Bound::Limits.of_container(it));
+            let of = |it| {
+                (
+                    RequirementKind::Requests.of_container(it),
+                    RequirementKind::Limits.of_container(it),
+                )
+            };
             containers.map(of).collect()
         }
         _ => Vec::new(),
@@ -141,7 +148,12 @@ fn check_claim(claim: &Value, limit: &Value) -> Vec<String> {
     if limit["type"] == OF { check_one(OF, limit, &asked, &asked) } else { Vec::new() }
 }
 
-fn check_one(of: &str, limit: &Value, requests: &Amounts, limits: &Amounts) -> Vec<String> {
+fn check_one(
+    of: &str,
+    limit: &Value,
+    requests: &ResourceAmounts,
+    limits: &ResourceAmounts,
+) -> Vec<String> {
     let mut broken = Vec::new();
     for (name, least) in amounts(&limit["min"]) {
         let rule = format!("minimum {name} usage per {of} is {least}");
@@ -171,7 +183,8 @@ fn check_one(of: &str, limit: &Value, requests: &Amounts, limits: &Amounts) -> V
     }
     for (name, most) in amounts(&limit["maxLimitRequestRatio"]) {
         let rule = format!("{name} max limit to request ratio per {of} is {most}");
-        let said = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| !it.is_zero());
+        let said =
+            |amounts: &ResourceAmounts| amounts.get(&name).copied().filter(|it| !it.is_zero());
         match (said(requests), said(limits)) {
             (None, _) => {
                 broken.push(format!("{rule}, but no request is specified or request is 0"));

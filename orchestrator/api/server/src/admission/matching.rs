@@ -1,5 +1,5 @@
-//! Which requests a webhook or a policy is for ([`Criteria`]), what it is shown of them ([`Seen`]), and who is asked twice
-//! ([`Rounds`]).
+//! Which requests a webhook or a policy is for ([`MatchCriteria`]), what it is shown of them ([`VersionedRequest`]), and who is asked twice
+//! ([`Reinvocation`]).
 //!
 //! ```text
 //!  Review ── Criteria::matches ──► the version that it wants ── Seen::of ──► conditions ──► it decides ── Seen::put_back
@@ -8,22 +8,22 @@
 //! Elsewhere: what none of them is asked about (`exempt`).
 
 mod rule;
-mod seen;
+mod versioned_request;
 
 use podium_types::kind::resources;
 use podium_types::{LabelSelector, ObjectKey, Resource, object};
 use serde_json::Value;
 
-use super::{Operation, Review};
+use super::{AdmissionRequest, Operation};
 use rule::Rule;
 
-pub use crate::pipeline::admission_chain::Rounds;
-pub(super) use seen::all_met;
-pub use seen::{CONDITION_VARIABLES, Seen, convert};
+pub use crate::pipeline::admission_chain::Reinvocation;
+pub(super) use versioned_request::all_met;
+pub use versioned_request::{CONDITION_VARIABLES, VersionedRequest, convert};
 
 /// Rules and selectors, read once.
 #[derive(Debug, Clone)]
-pub struct Criteria {
+pub struct MatchCriteria {
     /// `None`: everything.
     rules: Option<Vec<Rule>>,
     excluded: Vec<Rule>,
@@ -33,7 +33,7 @@ pub struct Criteria {
     equivalent: bool,
 }
 
-impl Criteria {
+impl MatchCriteria {
     /// Those of a webhook. Without rules it is for nothing.
     #[must_use]
     pub fn of_webhook(webhook: &Value) -> Self {
@@ -59,7 +59,7 @@ impl Criteria {
         }
     }
 
-    /// Whether new objects of a resource may match; which do, [`Criteria::matches`] says.
+    /// Whether new objects of a resource may match; which do, [`MatchCriteria::matches`] says.
     #[must_use]
     pub fn may_match_new(&self, resource: &Resource) -> bool {
         let fits = |rule: &Rule| rule.is_for(Operation::Create, resource, "");
@@ -68,7 +68,7 @@ impl Criteria {
 
     /// In which version a request is wanted, if it is. `object` is what the stage was given.
     #[must_use]
-    pub fn matches(&self, review: Review<'_>, object: &Value) -> Option<Resource> {
+    pub fn matches(&self, review: AdmissionRequest<'_>, object: &Value) -> Option<Resource> {
         let version = match &self.rules {
             Some(rules) => self.version(rules, review)?,
             None => review.resource.clone(),
@@ -80,8 +80,8 @@ impl Criteria {
     }
 
     /// The version of the request if a rule names it, else the first other one that a rule names.
-    fn version(&self, rules: &[Rule], review: Review<'_>) -> Option<Resource> {
-        let Review { operation, resource, subresource, name, .. } = review;
+    fn version(&self, rules: &[Rule], review: AdmissionRequest<'_>) -> Option<Resource> {
+        let AdmissionRequest { operation, resource, subresource, name, .. } = review;
         let fits = |rule: &&Rule| rule.is_for(operation, resource, subresource) && rule.names(name);
         let rules: Vec<&Rule> = rules.iter().filter(fits).collect();
         if rules.iter().any(|rule| rule.is_for_version(resource)) {
@@ -100,7 +100,7 @@ impl Criteria {
     }
 
     /// By its labels as they are, or as they will be. A Scale has none.
-    fn selects_object(&self, review: Review<'_>, object: &Value) -> bool {
+    fn selects_object(&self, review: AdmissionRequest<'_>, object: &Value) -> bool {
         if self.objects.is_everything() {
             return true;
         }
@@ -112,7 +112,7 @@ impl Criteria {
     }
 
     /// What is in no namespace is selected always, and a namespace by its own labels.
-    fn selects_namespace(&self, review: Review<'_>, object: &Value) -> bool {
+    fn selects_namespace(&self, review: AdmissionRequest<'_>, object: &Value) -> bool {
         if self.namespaces.is_everything() {
             return true;
         }
@@ -126,7 +126,7 @@ impl Criteria {
 
 /// The namespace that a request is in; null if it is in none.
 #[must_use]
-pub fn namespace_of(review: Review<'_>) -> Value {
+pub fn namespace_of(review: AdmissionRequest<'_>) -> Value {
     let record = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
     let read = record.and_then(|record| {
         let mut namespace = serde_json::from_slice(&record.value).ok()?;

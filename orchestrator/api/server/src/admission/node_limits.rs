@@ -15,7 +15,7 @@ use podium_types::kind::resources;
 use podium_types::{GroupResource, canonical, object};
 use serde_json::Value;
 
-use super::{Operation, Review, Validating};
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
 /// An event is a sentence of a kilobyte at the most, and what it is about.
@@ -36,10 +36,10 @@ pub struct NodeLimits {
     nodes: Mutex<BTreeMap<String, Budgets>>,
 }
 
-impl Validating for NodeLimits {
+impl ValidatingPlugin for NodeLimits {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -97,8 +97,8 @@ fn check_size(resource: &GroupResource, old: Option<&Value>, new: &Value) -> Res
 
 #[derive(Debug, Default)]
 struct Budgets {
-    writes: Budget,
-    new_events: Budget,
+    writes: TokenBucket,
+    new_events: TokenBucket,
 }
 
 impl Budgets {
@@ -116,11 +116,11 @@ struct Rate {
 
 /// A token bucket, told by the time at which it is full again.
 #[derive(Debug, Clone, Copy, Default)]
-struct Budget {
+struct TokenBucket {
     whole_at: Duration,
 }
 
-impl Budget {
+impl TokenBucket {
     /// Takes one, or says how long to wait for it.
     fn spend(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
         let missing = self.whole_at.saturating_sub(now).saturating_add(rate.interval);
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn a_budget_gives_its_burst_and_then_one_an_interval() {
         let rate = Rate { burst: 3, interval: Duration::from_secs(2) };
-        let mut budget = Budget::default();
+        let mut budget = TokenBucket::default();
         let seconds = Duration::from_secs;
         for _ in 0..3 {
             assert_eq!(budget.spend(rate, seconds(100)), Ok(()));

@@ -27,7 +27,7 @@ use podium_types::{ObjectKey, object};
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::{Operation, Review, Validating};
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::authentication::User;
 use crate::status::Status;
 
@@ -48,10 +48,10 @@ const OWN_LABEL_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.
 #[derive(Debug)]
 pub struct NodeRestriction;
 
-impl Validating for NodeRestriction {
+impl ValidatingPlugin for NodeRestriction {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -87,7 +87,7 @@ impl Validating for NodeRestriction {
 }
 
 /// Only the status of pods, and their end.
-fn check_pod(node: &str, review: Review<'_>) -> Result<(), String> {
+fn check_pod(node: &str, review: AdmissionRequest<'_>) -> Result<(), String> {
     let mine =
         review.old.is_some_and(|pod| object::str_at(pod, &["spec", "nodeName"]) == Some(node));
     match (review.operation, mine) {
@@ -104,7 +104,7 @@ fn check_pod(node: &str, review: Review<'_>) -> Result<(), String> {
 }
 
 /// Only tokens of the node's own pods, as those ask for them: a node that was taken over is no more than its pods.
-fn check_token(node: &str, review: Review<'_>, request: &Value) -> Result<(), String> {
+fn check_token(node: &str, review: AdmissionRequest<'_>, request: &Value) -> Result<(), String> {
     let bound = |field| object::str_at(request, &["spec", "boundObjectRef", field]);
     let (name, uid) = (bound("name").unwrap_or_default(), bound("uid").unwrap_or_default());
     if bound("kind") != Some("Pod") || name.is_empty() {
@@ -209,7 +209,7 @@ fn check_lease(node: &str, lease: &Value) -> Result<(), String> {
     Err("can only access node lease with the same name as the requesting node".into())
 }
 
-fn check_machine(node: &str, review: Review<'_>, new: &Value) -> Result<(), String> {
+fn check_machine(node: &str, review: AdmissionRequest<'_>, new: &Value) -> Result<(), String> {
     let Some(old) = review.old else { return Err("can not create machines".into()) };
     for (path, what) in [
         (["spec", "identityKey"], "its identity"),

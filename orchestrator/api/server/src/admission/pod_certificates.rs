@@ -19,7 +19,7 @@ use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use super::{Operation, Review, Validating};
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::authentication::NODE_PREFIX;
 use crate::authentication::certificate_request::CertificateRequest;
 use crate::status::Status;
@@ -30,16 +30,16 @@ const CHAIN: &str = "status.certificateChain";
 const SKEW_SECONDS: u64 = 300;
 
 /// A field, and what is wrong with it.
-type Flaw = (&'static str, String);
+type FieldError = (&'static str, String);
 
 /// See the module.
 #[derive(Debug)]
 pub struct PodCertificates;
 
-impl Validating for PodCertificates {
+impl ValidatingPlugin for PodCertificates {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         request: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -64,7 +64,7 @@ impl Validating for PodCertificates {
 }
 
 /// The node of a voter is held to the same as any other.
-fn check_maker(review: Review<'_>, spec: &Value) -> Result<(), String> {
+fn check_maker(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), String> {
     let said = |field: &str| spec[field].as_str().unwrap_or_default();
     let node = review.user.name.strip_prefix(NODE_PREFIX).filter(|_| review.user.is_cluster());
     let Some(node) = node.filter(|node| *node == said("nodeName")) else {
@@ -95,7 +95,7 @@ fn check_maker(review: Review<'_>, spec: &Value) -> Result<(), String> {
 }
 
 /// The SubjectPublicKeyInfo that a certificate is wanted for.
-fn key_of(request: &Value) -> Result<Vec<u8>, Flaw> {
+fn key_of(request: &Value) -> Result<Vec<u8>, FieldError> {
     let text = object::str_at(request, &["spec", "stubPKCS10Request"]).unwrap_or_default();
     let read = CertificateRequest::from_der(&STANDARD.decode(text).unwrap_or_default());
     let key = read.map_err(|error| (REQUEST, error.to_string()))?.key;
@@ -113,7 +113,7 @@ fn chain_of(request: &Value) -> Option<&str> {
     object::str_at(request, &["status", "certificateChain"]).filter(|chain| !chain.is_empty())
 }
 
-fn check_answer(request: &Value, now: Timestamp) -> Result<(), Flaw> {
+fn check_answer(request: &Value, now: Timestamp) -> Result<(), FieldError> {
     let Some(chain) = chain_of(request) else { return Ok(()) };
     let blocks = pem::read(chain).map_err(|error| (CHAIN, error.to_string()))?;
     let mut certificates = Vec::new();

@@ -14,21 +14,21 @@ use podium_types::validation::Cause;
 use serde_json::Value;
 
 use super::address_pools::{all, invalid, overlap, owned, pools};
-use super::{Operation, Review, Validating};
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::pipeline::PodRange;
-use crate::pipeline::pod_ranges::given;
+use crate::pipeline::pod_cidrs::given;
 use crate::status::Status;
 
 const FIELD: &str = "spec.cidr";
 
 /// See the module.
 #[derive(Debug)]
-pub struct PodNetworkFits;
+pub struct PodNetworkAdmission;
 
-impl Validating for PodNetworkFits {
+impl ValidatingPlugin for PodNetworkAdmission {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         network: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -47,7 +47,7 @@ impl Validating for PodNetworkFits {
     }
 }
 
-fn check(review: Review<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
+fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
     let refuse = |why: String| invalid(FIELD, &format!("\"{cidr}\": {why}"));
     if !cidr.holds(pods.cidr) {
         return Some(refuse(format!("must hold {}, the config's cluster.podCIDR", pods.cidr)));
@@ -65,13 +65,13 @@ fn check(review: Review<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
 }
 
 /// Says which part of a node a network does not hold.
-fn left_out(review: Review<'_>, network: Cidr) -> Option<String> {
+fn left_out(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
     let part = given(review.state).find(|part| !network.holds(*part))?;
     Some(format!("a node has {part} for its pods, which is not in {network}"))
 }
 
 /// Says which node has an address of its own in a network.
-fn machine_in(review: Review<'_>, network: Cidr) -> Option<String> {
+fn machine_in(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
     let prefix = podium_types::ObjectKey::prefix(&resources::NODES, None);
     let mut nodes = review.state.range(&prefix);
     nodes.find_map(|record| {

@@ -22,7 +22,7 @@ use podium_types::{ObjectKey, object};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Operation, Review, Validating};
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
 use checks::Pod;
@@ -53,10 +53,10 @@ impl PodSecurity {
     }
 }
 
-impl Validating for PodSecurity {
+impl ValidatingPlugin for PodSecurity {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         ready(self.check(review, object)).boxed()
@@ -64,7 +64,7 @@ impl Validating for PodSecurity {
 }
 
 impl PodSecurity {
-    fn check(&self, review: Review<'_>, object: &Value) -> Result<(), Status> {
+    fn check(&self, review: AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
         if review.operation == Operation::Delete {
             return Ok(());
         }
@@ -89,7 +89,12 @@ impl PodSecurity {
     }
 
     /// A pod, or a template of some that is not refused itself.
-    fn check_pod(&self, review: Review<'_>, pod: &Value, is_pod: bool) -> Result<(), Status> {
+    fn check_pod(
+        &self,
+        review: AdmissionRequest<'_>,
+        pod: &Value,
+        is_pod: bool,
+    ) -> Result<(), Status> {
         let record = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
         let labels = record.map(|record| labels_of(record)).unwrap_or_default();
         let (policy, _) = Policy::read(&labels, self.otherwise);
@@ -115,7 +120,11 @@ impl PodSecurity {
     }
 
     /// The labels must make sense; who makes them stricter hears which pods would not be let in any more.
-    fn check_namespace(&self, review: Review<'_>, namespace: &Value) -> Result<(), Status> {
+    fn check_namespace(
+        &self,
+        review: AdmissionRequest<'_>,
+        namespace: &Value,
+    ) -> Result<(), Status> {
         let labels = |of: &Value| -> BTreeMap<String, String> {
             object::labels(of).map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
         };
@@ -136,7 +145,7 @@ impl PodSecurity {
 }
 
 /// Says which pods of a namespace do not keep to its new standard. They stay.
-fn warn_of_pods(review: Review<'_>, namespace: &str, standard: Standard) {
+fn warn_of_pods(review: AdmissionRequest<'_>, namespace: &str, standard: Standard) {
     let mut violating = BTreeMap::<String, Vec<String>>::new();
     for pod in pods_of(review.state, namespace) {
         let pod = Pod::of(&pod);
@@ -174,7 +183,7 @@ fn pods_of(state: &View, namespace: &str) -> Vec<Value> {
 /// The labels of a stored object, without the rest of it.
 fn labels_of(record: &Record) -> BTreeMap<String, String> {
     #[derive(Default, Deserialize)]
-    struct Text {
+    struct StoredNamespace {
         #[serde(default)]
         metadata: Metadata,
     }
@@ -183,7 +192,7 @@ fn labels_of(record: &Record) -> BTreeMap<String, String> {
         #[serde(default)]
         labels: BTreeMap<String, String>,
     }
-    serde_json::from_slice::<Text>(&record.value).unwrap_or_default().metadata.labels
+    serde_json::from_slice::<StoredNamespace>(&record.value).unwrap_or_default().metadata.labels
 }
 
 /// Whether a pod is new, or gets containers or images that it did not have. Nothing else of what matters here can change.

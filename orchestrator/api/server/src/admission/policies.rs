@@ -9,8 +9,8 @@
 
 mod mutation;
 mod parameters;
+mod policy_validation;
 mod validation;
-mod written;
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, Resource, object};
 use serde_json::Value;
 
-use super::matching::{Criteria, Rounds, Seen, all_met, namespace_of};
-use super::{Configured, Operation, Review};
-use crate::memory::Memory;
+use super::matching::{MatchCriteria, Reinvocation, VersionedRequest, all_met, namespace_of};
+use super::{AdmissionRequest, DynamicPlugin, Operation};
+use crate::decode_cache::DecodeCache;
 use crate::status::Status;
 
-pub use written::WrittenPolicies;
+pub use policy_validation::PolicyValidator;
 
 /// The resources of policies and of their bindings.
 type Kinds = (GroupResource, GroupResource);
@@ -37,50 +37,50 @@ const VALIDATING: Kinds =
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct Policies(Memory<Vec<Bound>>);
+pub struct Policies(DecodeCache<Vec<BoundPolicy>>);
 
 /// A policy or a binding.
 #[derive(Debug)]
-struct Part {
+struct PolicyObject {
     name: String,
     spec: Value,
-    criteria: Criteria,
+    criteria: MatchCriteria,
 }
 
 /// A policy with one of its bindings.
 #[derive(Debug)]
-struct Bound {
-    policy: Arc<Part>,
-    binding: Part,
+struct BoundPolicy {
+    policy: Arc<PolicyObject>,
+    binding: PolicyObject,
 }
 
 impl Policies {
-    fn bound(&self, state: &View, (policies, bindings): &Kinds) -> Option<Arc<Vec<Bound>>> {
+    fn bound(&self, state: &View, (policies, bindings): &Kinds) -> Option<Arc<Vec<BoundPolicy>>> {
         let bindings = ObjectKey::prefix(bindings, None);
         state.range(&bindings).next()?;
         let policies = ObjectKey::prefix(policies, None);
         let records = || state.range(&policies).chain(state.range(&bindings));
         Some(self.0.recall(&policies, records, |_| {
-            let read = |it: &Arc<Record>| Arc::new(Part::read(it, "matchConstraints"));
+            let read = |it: &Arc<Record>| Arc::new(PolicyObject::read(it, "matchConstraints"));
             let known: Vec<_> = state.range(&policies).map(read).collect();
             let bind = |record: &Arc<Record>| {
-                let binding = Part::read(record, "matchResources");
+                let binding = PolicyObject::read(record, "matchResources");
                 let policy = known.iter().find(|it| binding.spec["policyName"] == it.name)?;
-                Some(Bound { policy: Arc::clone(policy), binding })
+                Some(BoundPolicy { policy: Arc::clone(policy), binding })
             };
-            let mut all: Vec<Bound> = state.range(&bindings).filter_map(bind).collect();
+            let mut all: Vec<BoundPolicy> = state.range(&bindings).filter_map(bind).collect();
             all.sort_by(|a, b| a.policy.name.cmp(&b.policy.name));
             all
         }))
     }
 }
 
-impl Configured for Policies {
+impl DynamicPlugin for Policies {
     fn mutate<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a mut Value,
-        rounds: &'a mut Rounds,
+        rounds: &'a mut Reinvocation,
     ) -> BoxFuture<'a, Result<(), Status>> {
         let all = self.bound(review.state, &MUTATING);
         let Some(all) = all.filter(|_| review.operation != Operation::Delete) else {
@@ -96,7 +96,7 @@ impl Configured for Policies {
 
     fn validate<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         let Some(all) = self.bound(review.state, &VALIDATING) else {
@@ -106,7 +106,7 @@ impl Configured for Policies {
     }
 
     fn may_hold_up(&self, state: &View, resource: &Resource) -> bool {
-        let may_match = |it: &Bound| {
+        let may_match = |it: &BoundPolicy| {
             it.policy.criteria.may_match_new(resource)
                 && it.binding.criteria.may_match_new(resource)
         };
@@ -115,11 +115,11 @@ impl Configured for Policies {
     }
 }
 
-impl Part {
+impl PolicyObject {
     fn read(record: &Record, criteria: &str) -> Self {
         let object: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let spec = object["spec"].clone();
-        let criteria = Criteria::of_resources(&spec[criteria]);
+        let criteria = MatchCriteria::of_resources(&spec[criteria]);
         Self { name: object::name(&object).to_owned(), spec, criteria }
     }
 
@@ -128,9 +128,9 @@ impl Part {
     }
 }
 
-impl Bound {
+impl BoundPolicy {
     /// In which version the policy wants the request, if both do.
-    fn matches(&self, review: Review<'_>, object: &Value) -> Option<Resource> {
+    fn matches(&self, review: AdmissionRequest<'_>, object: &Value) -> Option<Resource> {
         let version = self.policy.criteria.matches(review, object)?;
         self.binding.criteria.matches(review, object).map(|_| version)
     }
@@ -140,7 +140,7 @@ impl Bound {
     }
 
     /// `what` is how Kubernetes calls this kind of policy in messages.
-    fn refusal(&self, review: Review<'_>, what: &str, reason: &str, why: &str) -> Status {
+    fn refusal(&self, review: AdmissionRequest<'_>, what: &str, reason: &str, why: &str) -> Status {
         let (policy, binding) = (&self.policy.name, &self.binding.name);
         let why = format!("{what} '{policy}' with binding '{binding}' denied request: {why}");
         let (code, reason) = match reason {
@@ -155,14 +155,19 @@ impl Bound {
 }
 
 /// What the expressions of a policy see of one request, with one parameter.
-struct Trial<'a> {
-    review: Review<'a>,
-    policy: &'a Part,
+struct PolicyEvaluation<'a> {
+    review: AdmissionRequest<'a>,
+    policy: &'a PolicyObject,
     evaluation: Evaluation,
 }
 
-impl<'a> Trial<'a> {
-    fn new(review: Review<'a>, policy: &'a Part, seen: &Seen, parameter: &Value) -> Self {
+impl<'a> PolicyEvaluation<'a> {
+    fn new(
+        review: AdmissionRequest<'a>,
+        policy: &'a PolicyObject,
+        seen: &VersionedRequest,
+        parameter: &Value,
+    ) -> Self {
         let mut bindings = seen.bindings();
         bindings.insert("params".to_owned(), parameter.clone());
         bindings.insert("namespaceObject".to_owned(), namespace_of(review));

@@ -6,17 +6,17 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
-use super::{Mutating, Operation, Review, Validating};
+use super::{AdmissionRequest, MutatingPlugin, Operation, ValidatingPlugin};
 use crate::status::Status;
 
 /// See the module. Also keeps the classes themselves from being two defaults at once.
 #[derive(Debug)]
 pub struct Priority;
 
-impl Mutating for Priority {
+impl MutatingPlugin for Priority {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         pod: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -46,10 +46,10 @@ impl Mutating for Priority {
     }
 }
 
-impl Validating for Priority {
+impl ValidatingPlugin for Priority {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

@@ -7,17 +7,17 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, namespace, restore_hold};
 use serde_json::Value;
 
-use super::{Mutating, Review};
+use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
 /// While the cluster is on hold, holds new external objects, and keeps updates from removing a hold.
 #[derive(Debug)]
 pub struct RestoreHold;
 
-impl Mutating for RestoreHold {
+impl MutatingPlugin for RestoreHold {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         let resource = review.resource.stored_as();

@@ -8,7 +8,7 @@ use podium_types::object::{self, list_at, str_at};
 use podium_types::requirements::amounts;
 use serde_json::Value;
 
-use super::{Mutating, Review};
+use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
 /// The names of Podium's runtime, and of those that do the same. Who asks for another wants a sandbox, and must not run without.
@@ -18,10 +18,10 @@ const HANDLERS: [&str; 4] = ["crun", "podium", "runc", "youki"];
 #[derive(Debug)]
 pub struct RuntimeClasses;
 
-impl Mutating for RuntimeClasses {
+impl MutatingPlugin for RuntimeClasses {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         pod: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

@@ -12,7 +12,7 @@ use podium_types::kinds::core::service_account::DEFAULT;
 use podium_types::{ObjectKey, object};
 use serde_json::{Map, Value, json};
 
-use super::{Mutating, Review};
+use super::{AdmissionRequest, MutatingPlugin};
 use crate::authentication::tokens::{self, POD_SECONDS};
 use crate::status::Status;
 
@@ -27,10 +27,10 @@ const VOLUME: &str = "kube-api-access-token";
 #[derive(Debug)]
 pub struct ServiceAccounts;
 
-impl Mutating for ServiceAccounts {
+impl MutatingPlugin for ServiceAccounts {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         pod: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

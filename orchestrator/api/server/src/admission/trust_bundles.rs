@@ -7,17 +7,17 @@ use podium_types::object;
 use serde_json::Value;
 use x509_parser::parse_x509_certificate;
 
-use super::{Operation, Review, Validating};
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
 /// See the module.
 #[derive(Debug)]
 pub struct TrustBundles;
 
-impl Validating for TrustBundles {
+impl ValidatingPlugin for TrustBundles {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         bundle: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

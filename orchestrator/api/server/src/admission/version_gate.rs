@@ -8,8 +8,8 @@ use podium_types::version_gate::{MachineVersion, Requirement, Table};
 use podium_types::{GroupResource, ObjectKey, namespace, object};
 use serde_json::{Value, json};
 
-use super::{Operation, Review, Validating};
-use crate::memory::Memory;
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
+use crate::decode_cache::DecodeCache;
 use crate::status::Status;
 use crate::stored_objects::lookup;
 
@@ -20,13 +20,13 @@ const NAMED_MACHINES_MAX: usize = 5;
 
 #[derive(Debug, Default)]
 pub struct VersionGate {
-    machines: Memory<Vec<(String, MachineVersion)>>,
+    machines: DecodeCache<Vec<(String, MachineVersion)>>,
 }
 
-impl Validating for VersionGate {
+impl ValidatingPlugin for VersionGate {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         ready(self.check(review, object)).boxed()
@@ -46,7 +46,7 @@ impl VersionGate {
         }
     }
 
-    fn check(&self, review: Review<'_>, object: &Value) -> Result<(), Status> {
+    fn check(&self, review: AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
         if review.operation != Operation::Update && !review.is_creation() {
             return Ok(());
         }

@@ -5,9 +5,9 @@
 //! A webhook that cannot be called or makes no sense has failed, and its `failurePolicy` says what follows. One that asks for what
 //! cannot be done to the object fails the request.
 //!
-//! Elsewhere: which requests are for whom ([`super::matching`]), how they are reached ([`crate::callbacks`]).
+//! Elsewhere: which requests are for whom ([`super::matching`]), how they are reached ([`crate::webhook_client`]).
 
-mod answer;
+mod response;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,14 @@ use podium_types::{GroupResource, ObjectKey, Resource, object};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::matching::{CONDITION_VARIABLES, Criteria, Rounds, Seen};
-use super::{Configured, Operation, Review, Validating};
-use crate::callbacks::{CallError, Callee, Patience, Place};
-use crate::memory::Memory;
-use crate::patch::steps::{self, FailedTest};
+use super::matching::{CONDITION_VARIABLES, MatchCriteria, Reinvocation, VersionedRequest};
+use super::{AdmissionRequest, DynamicPlugin, Operation, ValidatingPlugin};
+use crate::decode_cache::DecodeCache;
+use crate::patch::bounded_json_patch::{self, FailedTest};
 use crate::pipeline::admission_chain::WebhookResult;
 use crate::status::Status;
-use answer::{Question, Verdict};
+use crate::webhook_client::{CallError, CallLimits, ServerLocation, WebhookTarget};
+use response::{ExpectedResponse, Verdict};
 
 const MUTATING: GroupResource = resources::MUTATING_WEBHOOK_CONFIGURATIONS;
 const VALIDATING: GroupResource = resources::VALIDATING_WEBHOOK_CONFIGURATIONS;
@@ -37,16 +37,16 @@ const ANSWER_BYTES: usize = 3 * 1024 * 1024;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct Webhooks(Memory<Vec<Webhook>>);
+pub struct Webhooks(DecodeCache<Vec<Webhook>>);
 
 #[derive(Debug)]
 struct Webhook {
     name: String,
     /// With that of its configuration: no other has it.
     full_name: String,
-    criteria: Criteria,
+    criteria: MatchCriteria,
     conditions: Vec<Value>,
-    callee: Callee,
+    callee: WebhookTarget,
     time: Duration,
     /// Of AdmissionReview.
     version: &'static str,
@@ -71,12 +71,12 @@ impl Webhooks {
     }
 }
 
-impl Configured for Webhooks {
+impl DynamicPlugin for Webhooks {
     fn mutate<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a mut Value,
-        rounds: &'a mut Rounds,
+        rounds: &'a mut Reinvocation,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             for webhook in &*self.all(review.state, &MUTATING) {
@@ -90,7 +90,7 @@ impl Configured for Webhooks {
 
     fn validate<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
@@ -114,15 +114,16 @@ impl Webhook {
     fn read(configuration: &str, said: &Value, mutates: bool) -> Self {
         let name = said["name"].as_str().unwrap_or_default().to_owned();
         let seconds = said["timeoutSeconds"].as_u64().unwrap_or(10);
-        let mut callee = Callee::of(&said["clientConfig"]);
-        let (Place::Service { path: end, .. } | Place::Url(end)) = &mut callee.place;
+        let mut callee = WebhookTarget::of(&said["clientConfig"]);
+        let (ServerLocation::Service { path: end, .. } | ServerLocation::Url(end)) =
+            &mut callee.place;
         *end = format!("{end}?timeout={seconds}s");
         let mut versions = object::list_at(said, &["admissionReviewVersions"]).iter();
         let version = versions.find_map(|said| REVIEW_VERSIONS.into_iter().find(|it| said == it));
         Self {
             full_name: format!("{configuration}/{name}"),
             name,
-            criteria: Criteria::of_webhook(said),
+            criteria: MatchCriteria::of_webhook(said),
             conditions: object::list_at(said, &["matchConditions"]).to_vec(),
             callee,
             time: Duration::from_secs(seconds),
@@ -135,15 +136,15 @@ impl Webhook {
 
     async fn mutate(
         &self,
-        review: Review<'_>,
+        review: AdmissionRequest<'_>,
         object: &mut Value,
-        rounds: &mut Rounds,
+        rounds: &mut Reinvocation,
     ) -> Result<(), Status> {
         let Some(version) = self.criteria.matches(review, object) else { return Ok(()) };
         let Some(seen) = self.see(review, version, object).await? else { return Ok(()) };
         if let Some(patch) = self.ask(review, &seen).await? {
             let unfit = |why| Status::internal(format!("admission webhook {:?} {why}", self.name));
-            let changed = steps::apply(&seen.object, patch, FailedTest::IsAnError);
+            let changed = bounded_json_patch::apply(&seen.object, patch, FailedTest::IsAnError);
             let changed = changed.map_err(|why| unfit(format!("returned a patch that {why}")))?;
             seen.put_back(review, changed, object, rounds).await.map_err(unfit)?;
         }
@@ -155,7 +156,7 @@ impl Webhook {
 
     async fn validate(
         &self,
-        review: Review<'_>,
+        review: AdmissionRequest<'_>,
         version: Resource,
         object: &Value,
     ) -> Result<(), Status> {
@@ -166,11 +167,11 @@ impl Webhook {
     /// What it is shown of a request that its rules match, if that meets its conditions.
     async fn see(
         &self,
-        review: Review<'_>,
+        review: AdmissionRequest<'_>,
         version: Resource,
         object: &Value,
-    ) -> Result<Option<Seen>, Status> {
-        let seen = Seen::of(review, version, object).await?;
+    ) -> Result<Option<VersionedRequest>, Status> {
+        let seen = VersionedRequest::of(review, version, object).await?;
         match seen.meets(review, &self.conditions).await {
             Ok(met) => Ok(met.then_some(seen)),
             Err(_) if self.fails_open => Ok(None),
@@ -181,8 +182,8 @@ impl Webhook {
     /// Gives what it wants changed.
     async fn ask(
         &self,
-        review: Review<'_>,
-        seen: &Seen,
+        review: AdmissionRequest<'_>,
+        seen: &VersionedRequest,
     ) -> Result<Option<json_patch::Patch>, Status> {
         let (name, began) = (&self.name, review.pipeline.now().monotonic);
         let called = self.call(review, seen).await;
@@ -214,17 +215,21 @@ impl Webhook {
         }
     }
 
-    async fn call(&self, review: Review<'_>, seen: &Seen) -> Result<Verdict, String> {
+    async fn call(
+        &self,
+        review: AdmissionRequest<'_>,
+        seen: &VersionedRequest,
+    ) -> Result<Verdict, String> {
         let (uid, api_version) =
             (review.pipeline.new_uid(), format!("admission.k8s.io/{}", self.version));
         let request =
             Request { uid: &uid, rest: &seen.request, object: &seen.object, old_object: &seen.old };
         let body = AdmissionReview { kind: "AdmissionReview", api_version: &api_version, request };
         let body = serde_json::to_vec(&body).map_err(|error| error.to_string())?;
-        let patience = Patience { time: self.time, answer_bytes: ANSWER_BYTES };
+        let patience = CallLimits { time: self.time, answer_bytes: ANSWER_BYTES };
         let answer = review.pipeline.outside().callbacks.post(&self.callee, body.into(), patience);
         let answer = answer.await.map_err(|error| self.failure(&error))?;
-        let question = Question {
+        let question = ExpectedResponse {
             name: &self.name,
             api_version: &api_version,
             uid: &uid,
@@ -237,8 +242,8 @@ impl Webhook {
     fn failure(&self, error: &CallError) -> String {
         const BEGINNING: &str = "failed to call webhook: ";
         let url = match &self.callee.place {
-            Place::Url(url) => url.clone(),
-            Place::Service { namespace, name, port, path } => {
+            ServerLocation::Url(url) => url.clone(),
+            ServerLocation::Service { namespace, name, port, path } => {
                 format!("https://{name}.{namespace}.svc:{port}{path}")
             }
         };
@@ -268,10 +273,10 @@ struct Request<'a> {
 #[derive(Debug)]
 pub struct WebhookConditions;
 
-impl Validating for WebhookConditions {
+impl ValidatingPlugin for WebhookConditions {
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {

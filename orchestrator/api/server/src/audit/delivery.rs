@@ -13,14 +13,14 @@ use tokio::time::{sleep, timeout};
 
 use super::queue::{Queue, Sink, line};
 use super::{Auditor, files};
-use crate::callbacks::{CallError, Patience};
+use crate::webhook_client::{CallError, CallLimits};
 
 /// Before each batch: events come in company, and nobody waits for them.
 const GATHERING: Duration = Duration::from_millis(200);
 /// Between two attempts, at the most.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A webhook's answer says nothing but its status.
-const PATIENCE: Patience = Patience { time: Duration::from_secs(30), answer_bytes: 64 * 1024 };
+const PATIENCE: CallLimits = CallLimits { time: Duration::from_secs(30), answer_bytes: 64 * 1024 };
 /// What a server that ends waits for sinks: a few batches.
 const CLOSING_TIME: Duration = Duration::from_secs(1);
 

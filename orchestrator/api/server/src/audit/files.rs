@@ -18,7 +18,7 @@ const PIECE_BYTES: usize = 32 * 1024;
 
 /// How much is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Room {
+pub(super) struct RetentionLimits {
     /// A file has no more, unless one batch has.
     pub(super) file_bytes: u64,
     /// Files beside the one that is written.
@@ -38,7 +38,7 @@ pub async fn read(folder: PathBuf) -> io::Result<BoxStream<'static, io::Result<B
 }
 
 /// Adds lines: all of them, or none.
-pub(super) fn append(folder: &Path, room: Room, lines: &[Bytes]) -> io::Result<()> {
+pub(super) fn append(folder: &Path, room: RetentionLimits, lines: &[Bytes]) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let mut text = lines.join(&b'\n');
     text.push(b'\n');

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::policy::Verdict;
+use super::policy::AuditDecision;
 use crate::request_info::Object;
 
 /// A larger object is left out: a few of them would fill a queue.
@@ -12,14 +12,14 @@ const HIDDEN: &str = "[redacted]";
 
 /// How the objects of one request are kept.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Objects {
+pub(super) struct ObjectRedaction {
     have_tokens: bool,
     omit_managed_fields: bool,
 }
 
-impl Objects {
+impl ObjectRedaction {
     /// `None` if what travels is no object of the API.
-    pub(super) fn of(object: &Object, verdict: &Verdict) -> Option<Self> {
+    pub(super) fn of(object: &Object, verdict: &AuditDecision) -> Option<Self> {
         let have_tokens = have_tokens(object);
         let omit_managed_fields = verdict.omits_managed_fields;
         (!is_config(object)).then_some(Self { have_tokens, omit_managed_fields })

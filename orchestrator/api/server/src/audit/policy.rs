@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::authentication::User;
-use crate::request_info::{Asked, Object};
+use crate::request_info::{Object, RequestInfo};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Level {
@@ -25,7 +25,7 @@ pub(super) enum Stage {
 
 /// What is written of one request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct AuditDecision {
     pub(super) level: Level,
     pub(super) omitted: Vec<Stage>,
     pub(super) omits_managed_fields: bool,
@@ -64,9 +64,13 @@ struct Resources {
 
 impl Policy {
     /// `None` if nothing is written. There is no user where what was shown has proven nothing.
-    pub(super) fn verdict(&self, user: Option<&User>, asked: &Asked) -> Option<Verdict> {
+    pub(super) fn verdict(
+        &self,
+        user: Option<&User>,
+        asked: &RequestInfo,
+    ) -> Option<AuditDecision> {
         let rule = self.rules.iter().find(|rule| rule.fits(user, asked))?;
-        Some(Verdict {
+        Some(AuditDecision {
             level: rule.level.filter(|level| *level != Level::None)?,
             omitted: self.omit_stages.iter().chain(&rule.omit_stages).copied().collect(),
             omits_managed_fields: rule.omit_managed_fields.unwrap_or(self.omit_managed_fields),
@@ -75,7 +79,7 @@ impl Policy {
 }
 
 impl Rule {
-    fn fits(&self, user: Option<&User>, asked: &Asked) -> bool {
+    fn fits(&self, user: Option<&User>, asked: &RequestInfo) -> bool {
         let is_about_objects = !self.resources.is_empty() || !self.namespaces.is_empty();
         let fits_subject = match &asked.object {
             Some(object) => {

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::files::Room;
-use crate::callbacks::Callee;
+use super::files::RetentionLimits;
+use crate::webhook_client::WebhookTarget;
 
 const KIB: usize = 1024;
 
 /// Where events go.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Sink {
-    File(Room),
-    Webhook(Callee),
+    File(RetentionLimits),
+    Webhook(WebhookTarget),
     MachineLog,
 }
 
@@ -140,7 +140,7 @@ mod tests {
     fn a_batch_is_for_one_sink() {
         let mut queue = Queue::default();
         for backups in [1, 1, 2] {
-            let sink = Arc::new(Sink::File(Room { file_bytes: 1, backups }));
+            let sink = Arc::new(Sink::File(RetentionLimits { file_bytes: 1, backups }));
             queue.push(&sink, &json!({}), line(&json!({})));
         }
         let sizes: Vec<usize> = std::iter::from_fn(|| queue.take()).map(|it| it.1.len()).collect();

@@ -31,7 +31,7 @@ pub struct Administrators {
 
 /// Why nothing is changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum AdminKeyError {
     /// It may be in other hands.
     #[error("this key was revoked, and stays so")]
     Revoked,
@@ -82,12 +82,12 @@ impl Administrators {
     ///
     /// # Errors
     /// One of the two keys was revoked.
-    pub fn admit(&mut self, key: &AdminKey, asker: Option<&AdminKey>) -> Result<(), Refusal> {
+    pub fn admit(&mut self, key: &AdminKey, asker: Option<&AdminKey>) -> Result<(), AdminKeyError> {
         if asker.is_some_and(|asker| self.is_revoked(asker)) {
-            return Err(Refusal::Unknown);
+            return Err(AdminKeyError::Unknown);
         }
         if self.is_revoked(key) {
-            return Err(Refusal::Revoked);
+            return Err(AdminKeyError::Revoked);
         }
         let (new, own) = (identity(&key.0), asker.map(|it| identity(&it.0)));
         self.admitted.retain(|it| *it != new);
@@ -104,9 +104,13 @@ impl Administrators {
     ///
     /// # Errors
     /// That is none of them.
-    pub fn keep_only(&mut self, asker: &AdminKey, configured: &AdminKey) -> Result<(), Refusal> {
+    pub fn keep_only(
+        &mut self,
+        asker: &AdminKey,
+        configured: &AdminKey,
+    ) -> Result<(), AdminKeyError> {
         if !self.include(asker, configured) {
-            return Err(Refusal::Unknown);
+            return Err(AdminKeyError::Unknown);
         }
         let own = identity(&asker.0);
         let all = self.fingerprints(configured);
@@ -131,11 +135,11 @@ mod tests {
             all.admit(&key(new), Some(&configured)).expect("admitted");
         }
         assert_eq!((all.fingerprints(&configured).len(), all.era()), (3, None));
-        assert_eq!(all.keep_only(&key(3), &configured), Err(Refusal::Unknown));
+        assert_eq!(all.keep_only(&key(3), &configured), Err(AdminKeyError::Unknown));
         all.keep_only(&key(1), &configured).expect("it counts");
-        assert_eq!(all.keep_only(&key(2), &configured), Err(Refusal::Unknown));
-        assert_eq!(all.admit(&key(3), Some(&key(2))), Err(Refusal::Unknown));
-        assert_eq!(all.admit(&configured, Some(&key(1))), Err(Refusal::Revoked));
+        assert_eq!(all.keep_only(&key(2), &configured), Err(AdminKeyError::Unknown));
+        assert_eq!(all.admit(&key(3), Some(&key(2))), Err(AdminKeyError::Unknown));
+        assert_eq!(all.admit(&configured, Some(&key(1))), Err(AdminKeyError::Revoked));
         assert_eq!([0, 1, 2].map(|it| all.include(&key(it), &configured)), [false, true, false]);
         assert!(all.include(&key(9), &key(9)), "a key that is new in the config");
     }

@@ -3,7 +3,7 @@
 use crate::status::Status;
 
 /// See the module.
-pub trait Certifier: Send + Sync {
+pub trait ClientCertSigner: Send + Sync {
     /// A certificate, in PEM, by which the API knows the person of this name and uid, for the key of a request (PKCS#10 in DER).
     ///
     /// # Errors

@@ -24,7 +24,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509CertificationRequest, X
 
 use super::admin_keys::Administrators;
 use super::{INTERNAL, UID_ATTRIBUTE, User};
-use crate::rotation::Ring;
+use crate::key_rotation::RotationRing;
 
 /// Where the cluster's authority is in the store. Outside of `/registry/`: no object of the API is there.
 pub const AUTHORITY: &str = "/podium/authority";
@@ -75,8 +75,8 @@ struct Root {
 
 /// The certificates of the authority that are trusted, in DER; `None` if the state has no authority.
 fn roots(state: &View) -> Option<Vec<Vec<u8>>> {
-    let ring = serde_json::from_slice::<Ring<Root>>(&state.get(AUTHORITY)?.value).ok();
-    let all = ring.iter().flat_map(Ring::entries);
+    let ring = serde_json::from_slice::<RotationRing<Root>>(&state.get(AUTHORITY)?.value).ok();
+    let all = ring.iter().flat_map(RotationRing::entries);
     Some(all.flat_map(|it| pem::read(&it.key.certificate).unwrap_or_default()).collect())
 }
 

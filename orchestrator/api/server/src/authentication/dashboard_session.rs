@@ -45,7 +45,7 @@ const SHOWN: [(&str, &str, &str); 17] = [
 
 /// What a pass says.
 #[derive(Serialize, Deserialize)]
-struct Pass {
+struct SessionToken {
     user: String,
     groups: Vec<String>,
     uid: Option<String>,
@@ -56,12 +56,12 @@ struct Pass {
 /// A pass of a user, which ends at that second.
 pub(crate) fn give(keys: &Keys, user: &User, exp: i64) -> Result<String, KeyError> {
     let User { name, groups, uid, .. } = user.clone();
-    keys.sign_as(FORM, &Pass { user: name, groups, uid, exp })
+    keys.sign_as(FORM, &SessionToken { user: name, groups, uid, exp })
 }
 
 /// Whose a pass is; `None` if it is none, or none any more.
 pub(crate) fn open(keys: &Keys, text: &str, now: i64) -> Option<User> {
-    let Pass { user, groups, uid, exp } = keys.open_as(FORM, text)?;
+    let SessionToken { user, groups, uid, exp } = keys.open_as(FORM, text)?;
     let extra = BTreeMap::from([(ENDS.to_owned(), vec![exp.to_string()])]);
     (now < exp).then(|| User { uid, extra, ..User::of(user, groups) })
 }
@@ -95,13 +95,14 @@ mod tests {
         assert_eq!(open(&keys, &pass, 100), None);
         assert_eq!(open(&self::keys(), &pass, 99), None, "another cluster's");
         assert_eq!(keys.open(&pass), None::<Claims>);
-        let said = Pass { user: "admin".to_owned(), groups: Vec::new(), uid: None, exp: 100 };
+        let said =
+            SessionToken { user: "admin".to_owned(), groups: Vec::new(), uid: None, exp: 100 };
         let other = keys.sign_as("JWT", &said).expect("signed");
         assert_eq!(open(&keys, &other, 99), None, "the same words in another token");
     }
 
     #[test]
     fn dashboard_session_format_matches_its_fixtures() {
-        podium_formats::Format::new("dashboard-session", 1).json::<Pass>("claims").check();
+        podium_formats::Format::new("dashboard-session", 1).json::<SessionToken>("claims").check();
     }
 }

@@ -23,14 +23,14 @@ use podium_types::kind::resources;
 use tokio::runtime::Handle;
 
 use crate::authentication::{User, person};
+use crate::decode_cache::DecodeCache;
 use crate::environment::Environment;
-use crate::memory::Memory;
 
 use jwt::{KeySet, Token};
 use key_cache::KeyCache;
 use provider::Provider;
 
-pub(crate) use key_cache::Coming;
+pub(crate) use key_cache::PendingFetch;
 
 /// Why a token counts for nothing. Only a TokenReview and the server's log tell it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,46 +54,46 @@ pub(crate) enum SignInError {
 }
 
 /// A token is none that counts, as far as is known now.
-pub(crate) struct Unproven {
+pub(crate) struct UnverifiedToken {
     pub(crate) error: SignInError,
     /// Keys by which it may be one after all.
-    pub(crate) coming: Option<Coming>,
+    pub(crate) coming: Option<PendingFetch>,
 }
 
 /// That a token has counted, and on what that has rested.
-pub(crate) struct Pass {
+pub(crate) struct VerifiedToken {
     pub(crate) user: User,
     /// In seconds since 1970.
     expires: i64,
-    provider: Arc<Known>,
+    provider: Arc<CachedProvider>,
     keys: Arc<KeySet>,
 }
 
 /// The providers of a cluster, as one server knows them.
-pub(crate) struct Providers {
+pub(crate) struct OidcProviders {
     environment: Environment,
     /// The issuer of service account tokens, which no provider may claim.
     cluster_issuer: String,
     /// Where keys are fetched: not on the strangers' thread, and whether or not the client stays.
     home: Handle,
     prefix: String,
-    read: Memory<Vec<Arc<Known>>>,
+    read: DecodeCache<Vec<Arc<CachedProvider>>>,
     /// They outlive changes of their IdentityProviders: a provider may be down then.
     caches: Mutex<Vec<Arc<KeyCache>>>,
 }
 
-struct Known {
+struct CachedProvider {
     provider: Provider,
     cache: Arc<KeyCache>,
 }
 
-impl From<SignInError> for Unproven {
+impl From<SignInError> for UnverifiedToken {
     fn from(error: SignInError) -> Self {
         Self { error, coming: None }
     }
 }
 
-impl Providers {
+impl OidcProviders {
     pub(crate) fn new(environment: Environment, cluster_issuer: String, home: Handle) -> Self {
         let prefix = ObjectKey::prefix(&resources::IDENTITY_PROVIDERS, Some(""));
         Self {
@@ -101,13 +101,13 @@ impl Providers {
             cluster_issuer,
             home,
             prefix,
-            read: Memory::default(),
+            read: DecodeCache::default(),
             caches: Mutex::default(),
         }
     }
 
     /// Whose a token is. Does not wait. What is cheap is looked at first: anybody can send one.
-    pub(crate) fn open(&self, text: &str) -> Result<Pass, Unproven> {
+    pub(crate) fn open(&self, text: &str) -> Result<VerifiedToken, UnverifiedToken> {
         let (state, now) =
             (self.environment.store.local(), self.environment.clock.now().wall.as_second());
         let all = self.all(&state);
@@ -123,19 +123,22 @@ impl Providers {
         let keys = known.cache.keys(&self.environment, &self.home);
         if !keys.has_signed(&token) {
             let error = known.cache.failure().map_or(SignInError::Signature, SignInError::Keys);
-            return Err(Unproven { error, coming: known.cache.ask(&self.environment, &self.home) });
+            return Err(UnverifiedToken {
+                error,
+                coming: known.cache.ask(&self.environment, &self.home),
+            });
         }
         let user = known.provider.user(&token.claims)?;
         if is_a_person(&user, &state) {
             return Err(SignInError::Reserved(user.name).into());
         }
-        Ok(Pass { user, expires, provider: Arc::clone(known), keys })
+        Ok(VerifiedToken { user, expires, provider: Arc::clone(known), keys })
     }
 
     /// The same, with the keys that are coming.
-    pub(crate) async fn open_patiently(&self, text: &str) -> Result<Pass, SignInError> {
+    pub(crate) async fn open_patiently(&self, text: &str) -> Result<VerifiedToken, SignInError> {
         match self.open(text) {
-            Err(Unproven { coming: Some(coming), .. }) => {
+            Err(UnverifiedToken { coming: Some(coming), .. }) => {
                 coming.arrival().await;
                 self.open(text).map_err(|unproven| unproven.error)
             }
@@ -144,7 +147,7 @@ impl Providers {
     }
 
     /// Whether all is as it was when a token counted. If not, it has to be opened again.
-    pub(crate) fn holds(&self, pass: &Pass) -> bool {
+    pub(crate) fn holds(&self, pass: &VerifiedToken) -> bool {
         let state = self.environment.store.local();
         self.environment.clock.now().wall.as_second() < pass.expires
             && self.all(&state).iter().any(|known| Arc::ptr_eq(known, &pass.provider))
@@ -153,11 +156,11 @@ impl Providers {
     }
 
     /// In the order of their names.
-    fn all(&self, state: &View) -> Arc<Vec<Arc<Known>>> {
+    fn all(&self, state: &View) -> Arc<Vec<Arc<CachedProvider>>> {
         self.read.recall(&self.prefix, || state.range(&self.prefix), |records| self.know(records))
     }
 
-    fn know(&self, records: &[Arc<Record>]) -> Vec<Arc<Known>> {
+    fn know(&self, records: &[Arc<Record>]) -> Vec<Arc<CachedProvider>> {
         let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *caches);
         let mut all = Vec::new();
@@ -166,7 +169,7 @@ impl Providers {
             let kept = before.iter().chain(caches.iter()).find(|cache| cache.source == source);
             let cache = kept.cloned().unwrap_or_else(|| Arc::new(KeyCache::new(source)));
             caches.push(Arc::clone(&cache));
-            all.push(Arc::new(Known { provider, cache }));
+            all.push(Arc::new(CachedProvider { provider, cache }));
         }
         all
     }

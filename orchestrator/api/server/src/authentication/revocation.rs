@@ -17,7 +17,7 @@ use crate::authentication::{User, tokens};
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) enum Warrant {
+pub(crate) enum ConnectionCredential {
     /// An administrator's key.
     Key(AdminKey),
     /// A certificate of the cluster's authority.
@@ -27,14 +27,14 @@ pub(crate) enum Warrant {
 }
 
 /// Gives warrants, and knows when they end.
-pub(crate) struct Warrants {
+pub(crate) struct RevocationWatcher {
     store: Arc<dyn StoreHandle>,
     token_keys: tokens::KeyRing,
     configured: AdminKey,
     changes: watch::Sender<()>,
 }
 
-impl Warrants {
+impl RevocationWatcher {
     /// `configured`: the administrator's key of the machine's config.
     pub(crate) fn new(store: Arc<dyn StoreHandle>, configured: AdminKey) -> Arc<Self> {
         Arc::new(Self {
@@ -52,25 +52,28 @@ impl Warrants {
             let seen = store.local().revision();
             self.changes.send_replace(());
             let keys = [admin_keys::KEY, client_certificate::AUTHORITY, tokens::KEY];
-            crate::changes::of(&**store, &keys, seen).await;
+            crate::key_watch::of(&**store, &keys, seen).await;
         }
     }
 
     /// Who has come through a handshake with this chain, and by what; `None` if that counts no more.
-    pub(crate) fn give(&self, chain: Option<&[CertificateDer<'_>]>) -> Option<(User, Warrant)> {
+    pub(crate) fn give(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+    ) -> Option<(User, ConnectionCredential)> {
         let Some(leaf) = chain.and_then(<[_]>::first) else {
             let signer = self
                 .token_keys
                 .of(&self.store.local())
                 .and_then(|keys| keys.ids().into_iter().next());
-            return Some((User::anonymous(), Warrant::Tokens(signer)));
+            return Some((User::anonymous(), ConnectionCredential::Tokens(signer)));
         };
         let key = AdminKey::of(leaf)?;
         let administrators = Administrators::of(&self.store.local());
         if administrators.include(&key, &self.configured) {
-            return Some((User::admin(), Warrant::Key(key)));
+            return Some((User::admin(), ConnectionCredential::Key(key)));
         }
-        let warrant = Warrant::Certificate(leaf.clone().into_owned());
+        let warrant = ConnectionCredential::Certificate(leaf.clone().into_owned());
         (!administrators.is_revoked(&key) && self.holds(&warrant))
             .then(|| (user_of(chain, &self.configured), warrant))
     }
@@ -83,19 +86,23 @@ impl Warrants {
     /// Done when a warrant counts no more.
     pub(crate) async fn ended(
         self: Arc<Self>,
-        warrant: Arc<Warrant>,
+        warrant: Arc<ConnectionCredential>,
         mut changes: watch::Receiver<()>,
     ) {
         while changes.changed().await.is_ok() && self.holds(&warrant) {}
     }
 
-    fn holds(&self, warrant: &Warrant) -> bool {
+    fn holds(&self, warrant: &ConnectionCredential) -> bool {
         let state = self.store.local();
         match warrant {
-            Warrant::Key(key) => Administrators::of(&state).include(key, &self.configured),
-            Warrant::Certificate(leaf) => client_certificate::is_vouched_for(leaf, &state),
-            Warrant::Tokens(None) => true,
-            Warrant::Tokens(Some(signer)) => {
+            ConnectionCredential::Key(key) => {
+                Administrators::of(&state).include(key, &self.configured)
+            }
+            ConnectionCredential::Certificate(leaf) => {
+                client_certificate::is_vouched_for(leaf, &state)
+            }
+            ConnectionCredential::Tokens(None) => true,
+            ConnectionCredential::Tokens(Some(signer)) => {
                 self.token_keys.of(&state).is_none_or(|keys| keys.ids().contains(signer))
             }
         }

@@ -13,7 +13,7 @@ use podium_types::{GroupResource, ObjectKey};
 use serde::Deserialize;
 
 use super::{SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, User};
-use crate::authentication::tokens::{Claims, Named};
+use crate::authentication::tokens::{Claims, ObjectRef};
 
 /// Clocks differ, and what is being deleted may have something to finish. Kubernetes' figure.
 const LEEWAY_SECONDS: i64 = 60;
@@ -34,7 +34,7 @@ pub enum TokenError {
 
 /// What is read of an object. Objects are large, and this happens at every request.
 #[derive(Deserialize)]
-struct Head {
+struct PartialObject {
     metadata: Metadata,
 }
 
@@ -62,10 +62,11 @@ pub fn check(claims: &Claims, state: &View, now: Timestamp) -> Result<(), TokenE
     if now > claims.exp.saturating_add(LEEWAY_SECONDS) {
         return Err(TokenError::Expired);
     }
-    let there = |resource: GroupResource, namespace: &str, named: &Named| {
+    let there = |resource: GroupResource, namespace: &str, named: &ObjectRef| {
         let key = ObjectKey::new(resource.clone(), namespace, named.name.clone());
         let record = state.get(&key.storage_key());
-        let head = record.and_then(|record| serde_json::from_slice::<Head>(&record.value).ok());
+        let head =
+            record.and_then(|record| serde_json::from_slice::<PartialObject>(&record.value).ok());
         let gone = |at: Timestamp| at.as_second() < now.saturating_sub(LEEWAY_SECONDS);
         match head.map(|head| head.metadata) {
             Some(it) if it.uid == named.uid && !it.deletion_timestamp.is_some_and(gone) => Ok(()),

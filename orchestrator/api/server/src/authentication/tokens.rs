@@ -8,7 +8,7 @@
 //!
 //! The cluster has keys for nothing else, so whatever one of them has signed is a token of this cluster; who else wants to check it
 //! finds their public halves at `/openid/v1/jwks`. The keys are in the store beside the certificate authority, so all voters have
-//! them and no object of the API shows them. One signs, all count: so a key is replaced while its tokens live ([`crate::rotation`]).
+//! them and no object of the API shows them. One signs, all count: so a key is replaced while its tokens live ([`crate::key_rotation`]).
 //!
 //! A token is good for as long as what it names is there ([`crate::authentication::service_account`]): it need not be taken back.
 
@@ -20,8 +20,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use podium_store::{Guard, Operation, Revision, Transaction, TransactionId, View};
 
-pub use claims::{Bound, Claims, Named};
-pub use keys::{KeptKey, KeyError, Keys};
+pub use claims::{BoundObjects, Claims, ObjectRef};
+pub use keys::{KeyError, Keys, StoredKey};
 
 /// Where the keys are in the store. Outside of `/registry/`: no object of the API is there.
 pub const KEY: &str = "/podium/tokens";
@@ -52,10 +52,10 @@ pub fn beginning(id: TransactionId) -> Result<Transaction, KeyError> {
 
 /// The keys of the present state, read once for each change of them. Clones share what was read.
 #[derive(Clone, Default)]
-pub(crate) struct KeyRing(Arc<Mutex<Known>>);
+pub(crate) struct KeyRing(Arc<Mutex<CachedKeys>>);
 
 /// The keys, and the revision at which they were written.
-type Known = Option<(Revision, Arc<Keys>)>;
+type CachedKeys = Option<(Revision, Arc<Keys>)>;
 
 impl fmt::Debug for KeyRing {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -22,14 +22,14 @@ use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::has_copy_on;
 use podium_types::node_scope::CLUSTER_WIDE;
 use podium_types::selector::FieldSelector;
-use podium_types::{ObjectKey, References, Resource, Voting, namespace, object};
+use podium_types::{ObjectKey, References, Resource, VoterEligibility, namespace, object};
 use serde_json::{Value, json};
 
 use crate::authentication::identity;
 
 /// What a node asks for.
 #[derive(Clone, Copy)]
-pub(super) struct Asked<'a> {
+pub(super) struct NodeRequest<'a> {
     pub(super) resource: &'a Resource,
     pub(super) subresource: &'a str,
     pub(super) namespace: &'a str,
@@ -47,7 +47,7 @@ pub(super) fn is_present(node: &str, uid: Option<&str>, state: &View) -> Result<
         return Err(format!("there is no machine '{node}' any more"));
     };
     let machine: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-    if object::at(&machine, &["spec", "voting"]) == &json!(Voting::Expelled) {
+    if object::at(&machine, &["spec", "voting"]) == &json!(VoterEligibility::Expelled) {
         return Err(format!("the machine '{node}' was expelled"));
     }
     let key = object::str_at(&machine, &["spec", "identityKey"]).unwrap_or_default();
@@ -59,7 +59,12 @@ pub(super) fn is_present(node: &str, uid: Option<&str>, state: &View) -> Result<
 }
 
 /// Whether the node may; the error is a reason for people, or empty.
-pub(super) fn may(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+pub(super) fn may(
+    node: &str,
+    verb: &str,
+    asked: NodeRequest<'_>,
+    state: &View,
+) -> Result<(), String> {
     let reads = matches!(verb, "get" | "list" | "watch");
     let changes = matches!(verb, "update" | "patch");
     let only = |allowed: bool| if allowed { Ok(()) } else { Err(String::new()) };
@@ -132,13 +137,18 @@ pub(super) fn may(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> Res
 }
 
 /// What pods refer to is read one by one, by name, as long as a pod of the node does.
-fn read_reference(node: &str, reads: bool, asked: Asked<'_>, state: &View) -> Result<(), String> {
+fn read_reference(
+    node: &str,
+    reads: bool,
+    asked: NodeRequest<'_>,
+    state: &View,
+) -> Result<(), String> {
     if !reads {
         return Err("can only read resources of this type".into());
     }
     match single(asked).as_deref() {
         None => Err("can only read single resources of this type, by their names".into()),
-        Some(name) if refers(node, Asked { name, ..asked }, state) => Ok(()),
+        Some(name) if refers(node, NodeRequest { name, ..asked }, state) => Ok(()),
         Some(_) => Err(unrelated(node)),
     }
 }
@@ -148,7 +158,7 @@ fn unrelated(node: &str) -> String {
 }
 
 /// The one object that is meant, by its path or by a selector, as those who watch one do.
-fn single(asked: Asked<'_>) -> Option<String> {
+fn single(asked: NodeRequest<'_>) -> Option<String> {
     if !asked.name.is_empty() {
         return Some(asked.name.to_owned());
     }
@@ -158,13 +168,13 @@ fn single(asked: Asked<'_>) -> Option<String> {
 }
 
 /// A pod that is bound to the node, a request for its certificate, or an Allotment of the node.
-fn read_bound(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+fn read_bound(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(asked.resource.stored_as().clone(), asked.namespace, asked.name);
     is_own(node, &key, state)
 }
 
 /// A ReplicatedVolume of which the node has a copy; that there is none of the name, the node may know.
-fn read_copied(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+fn read_copied(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", asked.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
     let volume: Value = serde_json::from_slice(&record.value).unwrap_or_default();
@@ -185,7 +195,7 @@ fn is_on(node: &str, stored: &[u8]) -> bool {
 }
 
 /// One about the node or a pod of it. That a pod is gone hides nothing: what it did on the node was the node's to tell.
-fn read_event(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> {
+fn read_event(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(resources::EVENTS, asked.namespace, asked.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
     let event: Value = serde_json::from_slice(&record.value).unwrap_or_default();
@@ -199,7 +209,7 @@ fn read_event(node: &str, asked: Asked<'_>, state: &View) -> Result<(), String> 
     }
 }
 
-fn select_bound(node: &str, asked: Asked<'_>) -> Result<(), String> {
+fn select_bound(node: &str, asked: NodeRequest<'_>) -> Result<(), String> {
     let selector = FieldSelector::parse(asked.resource, asked.fields);
     if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
         return Ok(());
@@ -209,7 +219,7 @@ fn select_bound(node: &str, asked: Asked<'_>) -> Result<(), String> {
 }
 
 /// Whether a pod on the node names the ConfigMap or Secret.
-fn refers(node: &str, asked: Asked<'_>, state: &View) -> bool {
+fn refers(node: &str, asked: NodeRequest<'_>, state: &View) -> bool {
     let prefix = ObjectKey::prefix(&resources::PODS, Some(asked.namespace));
     state.range(&prefix).filter(|record| is_on(node, &record.value)).any(|record| {
         let Ok(pod) = serde_json::from_slice::<Value>(&record.value) else { return false };
@@ -279,7 +289,7 @@ mod tests {
             "Lease" => namespace::NODE_LEASES,
             _ => "default",
         };
-        let asked = Asked { resource: of(kind), subresource, namespace, name, fields };
+        let asked = NodeRequest { resource: of(kind), subresource, namespace, name, fields };
         may(node, verb, asked, &state())
     }
 
@@ -304,7 +314,7 @@ mod tests {
             }
             let (resource, subresource, name) = (of("Secret"), "", "");
             let (namespace, fields) = ("", "metadata.name=key,metadata.namespace=default");
-            let asked = Asked { resource, subresource, namespace, name, fields };
+            let asked = NodeRequest { resource, subresource, namespace, name, fields };
             assert!(may("n1", verb, asked, &state()).is_err(), "in all namespaces");
         }
         for verb in ["create", "update", "patch", "delete"] {

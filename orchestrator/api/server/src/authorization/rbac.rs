@@ -22,7 +22,7 @@ use podium_store::{
 };
 use podium_types::k8s::api::rbac::v1::{RoleRef, Subject as Grantee};
 use podium_types::kind::resources;
-use podium_types::kinds::rbac::rule::{self, Deed, PolicyRule};
+use podium_types::kinds::rbac::rule::{self, PolicyRule, ResourceAccess};
 use podium_types::selector::FieldSelector;
 use podium_types::{ObjectKey, canonical};
 use serde::Deserialize;
@@ -32,22 +32,22 @@ use serde_json::Value;
 use super::{Attributes, Decision, Subject};
 use crate::authentication::User;
 use crate::authentication::service_account::account_name;
-use crate::memory::Memory;
+use crate::decode_cache::DecodeCache;
 
 /// See the module. It holds nothing but what it remembers.
 #[derive(Debug, Default)]
-pub struct Roles {
-    bindings: Memory<Bindings>,
-    rules: Memory<Vec<PolicyRule>>,
+pub struct RbacAuthorizer {
+    bindings: DecodeCache<Bindings>,
+    rules: DecodeCache<Vec<PolicyRule>>,
 }
 
 /// For whom which roles are, in one place.
 #[derive(Debug, Default)]
-struct Bindings(BTreeMap<Holder, BTreeSet<RoleKey>>);
+struct Bindings(BTreeMap<BindingSubject, BTreeSet<RoleKey>>);
 
 /// Whom a binding names.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Holder {
+enum BindingSubject {
     User(String),
     Group(String),
 }
@@ -63,7 +63,7 @@ struct RoleKey {
 
 /// What matters of a Role or a ClusterRole.
 #[derive(Deserialize)]
-struct RoleText {
+struct StoredRole {
     #[serde(default)]
     rules: Option<Vec<PolicyRule>>,
 }
@@ -71,7 +71,7 @@ struct RoleText {
 /// What matters of a RoleBinding or a ClusterRoleBinding.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct BindingText {
+struct StoredBinding {
     role_ref: RoleRef,
     #[serde(default)]
     subjects: Option<Vec<Grantee>>,
@@ -91,7 +91,7 @@ static BEGINNING: LazyLock<View> = LazyLock::new(|| {
     store.local()
 });
 
-impl Roles {
+impl RbacAuthorizer {
     /// Whether a role allows it; if not, which roles are missing that were to say so.
     pub(crate) fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
         let Attributes { user, verb, subject, fields } = request;
@@ -107,7 +107,7 @@ impl Roles {
                 let selected = selector.as_ref().and_then(|it| it.exact("metadata.name"));
                 let (group, plural) = (&*resource.names.group, &*resource.names.resource);
                 let name = selected.unwrap_or(name);
-                let deed = Deed { verb, group, resource: plural, subresource, name };
+                let deed = ResourceAccess { verb, group, resource: plural, subresource, name };
                 self.look(user, namespace, state, |rule| rule::allows(rule, deed))
             }
         }
@@ -198,7 +198,7 @@ impl Roles {
             role,
             || iter::once(record),
             |records| {
-                let role = records.first().and_then(|record| parse::<RoleText>(record));
+                let role = records.first().and_then(|record| parse::<StoredRole>(record));
                 role.and_then(|role| role.rules).unwrap_or_default()
             },
         ))
@@ -209,12 +209,12 @@ impl Bindings {
     fn read(records: &[Arc<Record>]) -> Self {
         let mut all = BTreeMap::<_, BTreeSet<_>>::new();
         for record in records {
-            let Some(binding) = parse::<BindingText>(record) else { continue };
+            let Some(binding) = parse::<StoredBinding>(record) else { continue };
             let namespace = ObjectKey::parse(&record.key).map(|key| key.namespace);
             let namespace = namespace.unwrap_or_default();
             let Some(role) = RoleKey::new(&binding.role_ref, &namespace) else { continue };
             for subject in binding.subjects.iter().flatten() {
-                if let Some(holder) = Holder::new(subject, &namespace) {
+                if let Some(holder) = BindingSubject::new(subject, &namespace) {
                     all.entry(holder).or_default().insert(role.clone());
                 }
             }
@@ -223,13 +223,13 @@ impl Bindings {
     }
 
     fn of(&self, user: &User) -> impl Iterator<Item = &RoleKey> {
-        let user_and_groups = iter::once(Holder::User(user.name.clone()))
-            .chain(user.groups.iter().cloned().map(Holder::Group));
+        let user_and_groups = iter::once(BindingSubject::User(user.name.clone()))
+            .chain(user.groups.iter().cloned().map(BindingSubject::Group));
         user_and_groups.filter_map(|holder| self.0.get(&holder)).flatten()
     }
 }
 
-impl Holder {
+impl BindingSubject {
     fn new(subject: &Grantee, namespace: &str) -> Option<Self> {
         let name = subject.name.clone();
         match subject.kind.as_str() {

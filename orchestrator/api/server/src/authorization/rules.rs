@@ -5,18 +5,18 @@ use futures::future::{BoxFuture, FutureExt as _, ready};
 use podium_store::View;
 use podium_types::kinds::rbac::rule::listed;
 
-use super::node::{self, Asked};
-use super::rbac::Roles;
+use super::node::{self, NodeRequest};
+use super::rbac::RbacAuthorizer;
 use super::{Attributes, Authorizer, Decision, PathRule, ResourceRule, Rules, Subject};
 use crate::authentication::{INTERNAL, MASTERS, User};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct ClusterRules {
-    roles: Roles,
+pub struct ClusterAuthorizer {
+    roles: RbacAuthorizer,
 }
 
-impl Authorizer for ClusterRules {
+impl Authorizer for ClusterAuthorizer {
     fn authorize<'a>(&'a self, request: Attributes<'a>, state: View) -> BoxFuture<'a, Decision> {
         ready(self.decide(request, &state)).boxed()
     }
@@ -61,7 +61,7 @@ impl Authorizer for ClusterRules {
     }
 }
 
-impl ClusterRules {
+impl ClusterAuthorizer {
     fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
         if may_everything(request.user) {
             return Decision::Allow;
@@ -97,7 +97,7 @@ fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<Verdict> {
     if let Err(reason) = node::is_present(node, request.user.uid.as_deref(), state) {
         return Some(Verdict::Unknown(reason));
     }
-    let asked = Asked { resource, subresource, namespace, name, fields: request.fields };
+    let asked = NodeRequest { resource, subresource, namespace, name, fields: request.fields };
     Some(match node::may(node, request.verb, asked, state) {
         Ok(()) => Verdict::Allowed,
         Err(reason) => Verdict::Refused(reason),
@@ -120,7 +120,7 @@ mod tests {
     fn allowed(user: &User, verb: &str, subject: Subject<'_>) -> bool {
         let state = EphemeralStore::default().local();
         let request = Attributes { user, verb, subject, fields: "" };
-        ClusterRules::default().decide(request, &state) == Decision::Allow
+        ClusterAuthorizer::default().decide(request, &state) == Decision::Allow
     }
 
     fn pods(user: &User, verb: &str) -> bool {

@@ -14,14 +14,14 @@
 //! The headers and the ConfigMap are Kubernetes' ("Configure the Aggregation Layer").
 
 mod ambiguity;
-mod attend;
 mod availability;
-mod catalogue;
+mod bootstrap;
 mod discovery;
-mod fixtures;
+mod discovery_cache;
+mod health_check;
 mod identity;
 mod metrics;
-mod pass;
+mod proxy;
 mod registration;
 
 use std::collections::BTreeMap;
@@ -33,12 +33,12 @@ use podium_types::ObjectKey;
 use podium_types::kinds::apiregistration::api_service::{self, REPLACEABLE};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
-use crate::callbacks::gates::Gates;
-use crate::memory::Memory;
+use crate::decode_cache::DecodeCache;
 use crate::pipeline::Pipeline;
+use crate::webhook_client::concurrency::KeyedSemaphore;
 
-use catalogue::Catalogue;
-pub(super) use discovery::Remote;
+pub(super) use discovery::AggregatedServers;
+use discovery_cache::DiscoveryCache;
 use registration::Registration;
 
 /// The name in the certificate of the front proxy.
@@ -68,12 +68,12 @@ pub trait FrontProxy: Send + Sync {
 pub struct Aggregator {
     pipeline: Pipeline,
     front: OnceLock<Arc<dyn FrontProxy>>,
-    registrations: Memory<Option<Arc<Registration>>>,
+    registrations: DecodeCache<Option<Arc<Registration>>>,
     /// What each server has said that it has, by the name of its APIService.
-    catalogues: Mutex<BTreeMap<String, Catalogue>>,
-    connections: pass::Connections,
+    catalogues: Mutex<BTreeMap<String, DiscoveryCache>>,
+    connections: proxy::Connections,
     /// Of autoscalers, by namespace: one tenant's metrics that hang do not take all turns at a server.
-    inquiries: Gates<8>,
+    inquiries: KeyedSemaphore<8>,
 }
 
 impl Aggregator {
@@ -83,10 +83,10 @@ impl Aggregator {
         Arc::new(Self {
             pipeline,
             front: OnceLock::new(),
-            registrations: Memory::default(),
+            registrations: DecodeCache::default(),
             catalogues: Mutex::default(),
-            connections: pass::Connections::new(),
-            inquiries: Gates::default(),
+            connections: proxy::Connections::new(),
+            inquiries: KeyedSemaphore::default(),
         })
     }
 
@@ -123,12 +123,12 @@ impl Aggregator {
         Option::clone(&self.registrations.recall(&record.key, || std::iter::once(record), read))
     }
 
-    fn catalogues(&self) -> MutexGuard<'_, BTreeMap<String, Catalogue>> {
+    fn catalogues(&self) -> MutexGuard<'_, BTreeMap<String, DiscoveryCache>> {
         self.catalogues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn changed(&self, prefix: &str, since: Revision) {
-        crate::changes::of(&**self.pipeline.store(), &[prefix], since).await;
+        crate::key_watch::of(&**self.pipeline.store(), &[prefix], since).await;
     }
 }
 

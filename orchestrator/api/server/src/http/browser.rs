@@ -13,7 +13,7 @@
 //! Behind `kubectl proxy` a browser has neither this origin nor a certificate, and pods' pages need their scripts: what a proxy has passed
 //! on is left alone. No other site can make a request look so, as it would have to ask first (CORS), and is told no.
 
-mod passes;
+mod sessions;
 
 use http::header::{CONTENT_SECURITY_POLICY, HOST, ORIGIN, USER_AGENT, X_CONTENT_TYPE_OPTIONS};
 use http::uri::Authority;
@@ -23,22 +23,22 @@ use hyper::body::Incoming;
 use crate::authentication::{User, dashboard_session};
 use crate::status::Status;
 
-use super::connection::clients::Memory;
-use super::pages::web;
-use super::reply::{self, Reply};
-use super::{Server, receive};
-use crate::request_info::Asked;
+use super::connection::clients::MemoryPermit;
+use super::non_resource::dashboard;
+use super::response::{self, Reply};
+use super::{Server, request_body};
+use crate::request_info::RequestInfo;
 
 /// Browsers say in it who has made them ask, and no script can (Fetch Metadata).
 const SITE: &str = "sec-fetch-site";
 
 /// Who asks.
 #[derive(Clone, Copy)]
-pub(super) struct Asker<'a> {
+pub(super) struct Requester<'a> {
     pub(super) user: &'a User,
     /// By the connection's certificate, and not by something that the request shows.
     pub(super) is_certified: bool,
-    pub(super) memory: &'a Memory,
+    pub(super) memory: &'a MemoryPermit,
 }
 
 impl Server {
@@ -46,12 +46,13 @@ impl Server {
     pub(super) async fn meet(
         &self,
         request: Request<Incoming>,
-        asked: &Asked,
-        asker: Asker<'_>,
+        asked: &RequestInfo,
+        asker: Requester<'_>,
     ) -> Reply {
-        let Asker { user, memory, .. } = asker;
+        let Requester { user, memory, .. } = asker;
         if let Some(reply) = self.answer_at_once(&request, asker) {
-            receive::discard(request.into_body(), user, self.clients.limits.refused_body).await;
+            request_body::discard(request.into_body(), user, self.clients.limits.refused_body)
+                .await;
             return reply;
         }
         let is_fenced = is_browser(&request) && (user.is_anonymous() || !is_passed_on(&request));
@@ -69,20 +70,20 @@ impl Server {
     }
 
     /// `None` if it is the API's to answer.
-    fn answer_at_once(&self, request: &Request<Incoming>, asker: Asker<'_>) -> Option<Reply> {
-        if let Some(file) = web::answer(request) {
+    fn answer_at_once(&self, request: &Request<Incoming>, asker: Requester<'_>) -> Option<Reply> {
+        if let Some(file) = dashboard::answer(request) {
             return Some(file);
         }
         let refusal = if asker.is_certified && is_foreign(request) {
             Status::not_allowed("another site has made this browser ask; type the address yourself")
-        } else if request.uri().path() == passes::PATH {
-            return Some(self.give_pass(request, asker).unwrap_or_else(|it| reply::status(&it)));
+        } else if request.uri().path() == sessions::PATH {
+            return Some(self.give_pass(request, asker).unwrap_or_else(|it| response::status(&it)));
         } else if dashboard_session::end(asker.user).is_some() && !self.is_for_a_pass(request) {
             Status::not_allowed("a pass is only good for reading what the page shows")
         } else {
             return None;
         };
-        Some(reply::status(&refusal))
+        Some(response::status(&refusal))
     }
 }
 

@@ -6,15 +6,15 @@ use http::Method;
 use hyper::body::Incoming;
 use podium_types::object;
 
-use super::reply::{self, Reply};
+use super::response::{self, Reply};
 use super::route::ResourcePath;
-use super::{Context, Server};
+use super::{RequestContext, Server};
 use crate::status::Status;
 
 impl Server {
     pub(super) async fn certify(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &ResourcePath,
         incoming: Incoming,
     ) -> Result<Reply, Status> {
@@ -30,6 +30,6 @@ impl Server {
         let nobody = || Status::service_unavailable("this server gives no certificates");
         let certifier = self.certifier.get().ok_or_else(nobody)?;
         let certificate = certifier.certify_person(&path.name, object::uid(&person), &request)?;
-        Ok(reply::text(201, certificate))
+        Ok(response::text(201, certificate))
     }
 }

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
 use podium_types::schema::FieldValidation;
 use podium_types::selector::{FieldSelector, LabelSelector};
-use podium_types::{Kind, Resource, custom, kinds, strategy, validation};
+use podium_types::{Kind, Resource, crd, kinds, strategy, validation};
 
 use crate::pipeline::Input;
 use crate::pipeline::decode::decode;
 use crate::registry::Resources;
 
-use super::forms::body;
+use super::content::body;
 use super::route::Route;
 use super::streams::{proxy, spdy};
 use crate::query::Query;
@@ -69,7 +69,7 @@ pub fn definition(bytes: &[u8]) {
     let (Some(definition), Some(object)) = (parts.next(), parts.next()) else { return };
     let definitions = kinds::stored(&kinds::resources::CUSTOM_RESOURCE_DEFINITIONS);
     let Some(definition) = definitions.and_then(|it| taken(it, definition)) else { return };
-    let versions = custom::definitions(&definition, 1).into_iter();
+    let versions = crd::definitions(&definition, 1).into_iter();
     for version in versions.flat_map(|version| Resource::all_of(&Arc::new(version))) {
         let _ = taken(&version, object).map(|it| version.cells(&it, jiff::Timestamp::UNIX_EPOCH));
     }
@@ -97,5 +97,5 @@ pub fn spdy(bytes: &[u8]) {
 /// A page that a pod sends through the proxy, in two pieces.
 pub fn page(bytes: &[u8]) {
     let (first, second) = bytes.split_at(bytes.len() / 2);
-    proxy::page::pass(&[first, second]);
+    proxy::html_rewrite::pass(&[first, second]);
 }

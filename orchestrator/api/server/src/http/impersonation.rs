@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use http::HeaderMap;
 
-use crate::audit::notes::note;
+use crate::audit::annotations::note;
 use crate::authentication::{
     ANONYMOUS, AUTHENTICATED, INTERNAL, SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, UNAUTHENTICATED,
     User, user_info,

@@ -7,22 +7,22 @@ use bytes::Bytes;
 use http::Method;
 use http::header::USER_AGENT;
 use hyper::body::Incoming;
-use podium_types::resource::Question;
+use podium_types::resource::ReviewKind;
 use podium_types::{Propagation, Resource, object};
 use serde_json::json;
 
 use crate::pipeline::{
-    DeleteOptions, FieldValidation, ListOptions, Match, ReadOptions, Served, Target, WatchOptions,
-    WriteOptions, Written,
+    DeleteOptions, FieldValidation, ListOptions, ReadOptions, ResourceVersionMatch, ServedObject,
+    Target, WatchOptions, WriteOptions, WriteResult,
 };
 use crate::status::Status;
 
-use super::forms::shape::{Include, View};
-use super::forms::{body, negotiate};
-use super::quiet::Quiet;
-use super::reply::{self, Reply};
+use super::content::transform::{Include, View};
+use super::content::{body, negotiate};
+use super::response::{self, Reply};
 use super::route::{ResourcePath, Route};
-use super::{Context, Server, watching};
+use super::watch_memory::WatchMemory;
+use super::{RequestContext, Server, watch_stream};
 
 /// The longest name that a program may give itself.
 const MANAGER_BYTES: usize = 128;
@@ -30,7 +30,7 @@ const MANAGER_BYTES: usize = 128;
 impl Server {
     pub(super) async fn handle_resource(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &ResourcePath,
         incoming: Incoming,
     ) -> Result<Reply, Status> {
@@ -51,7 +51,7 @@ impl Server {
     /// Whoever does not say which state to read gets the newest; while nobody leads, the last known one, and is told so.
     async fn read_newest(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         target: Target<'_>,
         view: View,
     ) -> Result<Reply, Status> {
@@ -62,13 +62,13 @@ impl Server {
         };
         let mut reply = self.read(context, target, view, Some(0)).await?;
         let known = leaderless.leaderless_since().unwrap_or_default();
-        reply::warn(&mut reply, &[format!("this is the last known state, {known}")]);
+        response::warn(&mut reply, &[format!("this is the last known state, {known}")]);
         Ok(reply)
     }
 
     async fn read(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         target: Target<'_>,
         view: View,
         resource_version: Option<u64>,
@@ -86,10 +86,14 @@ impl Server {
         Ok(view.list(Arc::clone(&target.resource), listing))
     }
 
-    pub(super) fn view(&self, context: &Context<'_>, target: &Target<'_>) -> Result<View, Status> {
+    pub(super) fn view(
+        &self,
+        context: &RequestContext<'_>,
+        target: &Target<'_>,
+    ) -> Result<View, Status> {
         // Answers to questions are not for rows.
         let question = target.resource.definition.question;
-        let has_rows = matches!(question, None | Some(Question::Usage | Question::Trouble));
+        let has_rows = matches!(question, None | Some(ReviewKind::Usage | ReviewKind::Trouble));
         Ok(View {
             form: negotiate::form(context.headers, has_rows)?,
             include: Include::parse(context.query.get("includeObject"))?,
@@ -99,7 +103,7 @@ impl Server {
 
     async fn write(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         target: Target<'_>,
         view: View,
         incoming: Incoming,
@@ -126,12 +130,12 @@ impl Server {
 
     async fn decide(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         verb: &str,
         target: &Target<'_>,
         bytes: Bytes,
         options: &WriteOptions,
-    ) -> Result<(u16, Written), Status> {
+    ) -> Result<(u16, WriteResult), Status> {
         if verb == "patch" {
             return self.patch(context, target, &bytes, options).await;
         }
@@ -144,11 +148,11 @@ impl Server {
 
     async fn patch(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         target: &Target<'_>,
         bytes: &Bytes,
         options: &WriteOptions,
-    ) -> Result<(u16, Written), Status> {
+    ) -> Result<(u16, WriteResult), Status> {
         let (query, user) = (&context.query, context.user);
         if !body::is_applied(context.headers) {
             if query.get("force").is_some() {
@@ -172,7 +176,7 @@ impl Server {
 
     async fn delete(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         target: Target<'_>,
         incoming: Incoming,
     ) -> Result<Reply, Status> {
@@ -182,8 +186,8 @@ impl Server {
         let encoding = negotiate::encoding(context.headers);
         if !target.name.is_empty() {
             let deleted = self.pipeline.delete(context.user, &target, &options).await?;
-            let mut reply = reply::value(200, encoding, &deleted.answer(&target.resource));
-            reply::warn(&mut reply, &deleted.warnings);
+            let mut reply = response::value(200, encoding, &deleted.answer(&target.resource));
+            response::warn(&mut reply, &deleted.warnings);
             return Ok(reply);
         }
         if target.resource.namespaced() && target.namespace.is_empty() {
@@ -198,12 +202,12 @@ impl Server {
             "kind": target.resource.kind.list_name(), "apiVersion": target.resource.kind.api_version(),
             "metadata": {"resourceVersion": revision.to_string()}, "items": items,
         });
-        Ok(reply::value(200, encoding, &list))
+        Ok(response::value(200, encoding, &list))
     }
 
     async fn watch(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         target: Target<'_>,
         view: View,
         resource_version: Option<u64>,
@@ -228,15 +232,15 @@ impl Server {
         let timeout = query.number::<i128>("timeoutSeconds")?.filter(|seconds| *seconds != 0);
         let timeout = timeout.map(|seconds| u64::try_from(seconds.max(0)).unwrap_or(u64::MAX));
         let selector_bytes = options.label_selector.len() + options.field_selector.len();
-        let wanted = watching::Wanted {
-            memory: Quiet::new(context.memory, &self.clients.watches, selector_bytes),
+        let wanted = watch_stream::WatchParams {
+            memory: WatchMemory::new(context.memory, &self.clients.watches, selector_bytes),
             view,
             resource: Arc::clone(&collection.resource),
             bookmarks: options.allow_bookmarks,
-            timeout: timeout.map_or(watching::DEFAULT_TIMEOUT, Duration::from_secs),
+            timeout: timeout.map_or(watch_stream::DEFAULT_TIMEOUT, Duration::from_secs),
         };
         let clock = self.pipeline.clock().clone();
-        Ok(watching::reply(watcher, wanted, clock, self.closing.subscribe()))
+        Ok(watch_stream::reply(watcher, wanted, clock, self.closing.subscribe()))
     }
 }
 
@@ -246,22 +250,22 @@ fn rows_of<'a>(target: &'a Target<'_>) -> Option<&'a Resource> {
     (!travels).then_some(&*target.resource)
 }
 
-fn answer(target: &Target<'_>, view: View, code: u16, written: Written) -> Reply {
+fn answer(target: &Target<'_>, view: View, code: u16, written: WriteResult) -> Reply {
     let is_status = written.object.get("kind").is_some_and(|kind| kind == "Status");
     let mut reply = if is_status {
-        reply::value(code, view.form.encoding, &written.object)
+        response::value(code, view.form.encoding, &written.object)
     } else {
         view.object(
             code,
             rows_of(target),
-            &Served::made(Arc::clone(&target.resource), written.object),
+            &ServedObject::made(Arc::clone(&target.resource), written.object),
         )
     };
-    reply::warn(&mut reply, &written.warnings);
+    response::warn(&mut reply, &written.warnings);
     reply
 }
 
-fn version(context: &Context<'_>) -> Result<Option<u64>, Status> {
+fn version(context: &RequestContext<'_>) -> Result<Option<u64>, Status> {
     let Some(text) = context.query.get("resourceVersion") else { return Ok(None) };
     text.parse().map(Some).map_err(|_| {
         Status::invalid_field(
@@ -275,11 +279,11 @@ fn version(context: &Context<'_>) -> Result<Option<u64>, Status> {
     })
 }
 
-fn version_match(context: &Context<'_>) -> Result<Option<Match>, Status> {
+fn version_match(context: &RequestContext<'_>) -> Result<Option<ResourceVersionMatch>, Status> {
     match context.query.get("resourceVersionMatch") {
         None => Ok(None),
-        Some("Exact") => Ok(Some(Match::Exact)),
-        Some("NotOlderThan") => Ok(Some(Match::NotOlderThan)),
+        Some("Exact") => Ok(Some(ResourceVersionMatch::Exact)),
+        Some("NotOlderThan") => Ok(Some(ResourceVersionMatch::NotOlderThan)),
         Some(other) => Err(Status::invalid_field(
             "ListOptions.meta.k8s.io \"\"",
             "resourceVersionMatch",
@@ -291,7 +295,7 @@ fn version_match(context: &Context<'_>) -> Result<Option<Match>, Status> {
     }
 }
 
-pub(super) fn list_options(context: &Context<'_>) -> Result<ListOptions, Status> {
+pub(super) fn list_options(context: &RequestContext<'_>) -> Result<ListOptions, Status> {
     let query = &context.query;
     let text = |name| query.get(name).unwrap_or_default().to_owned();
     Ok(ListOptions {
@@ -306,7 +310,7 @@ pub(super) fn list_options(context: &Context<'_>) -> Result<ListOptions, Status>
 }
 
 /// Whether nothing is to be written; anything but `All` means nothing.
-fn dry_run(context: &Context<'_>) -> Result<bool, Status> {
+fn dry_run(context: &RequestContext<'_>) -> Result<bool, Status> {
     match context.query.get("dryRun") {
         None => Ok(false),
         Some("All") => Ok(true),
@@ -319,7 +323,7 @@ fn dry_run(context: &Context<'_>) -> Result<bool, Status> {
     }
 }
 
-fn write_options(context: &Context<'_>) -> Result<WriteOptions, Status> {
+fn write_options(context: &RequestContext<'_>) -> Result<WriteOptions, Status> {
     let field_validation = match context.query.get("fieldValidation") {
         None | Some("Warn") => FieldValidation::Warn,
         Some("Strict") => FieldValidation::Strict,
@@ -339,7 +343,7 @@ fn write_options(context: &Context<'_>) -> Result<WriteOptions, Status> {
 }
 
 /// What the program calls itself: what it says it is called here, or the first part of its user agent.
-fn manager(context: &Context<'_>) -> Result<String, Status> {
+fn manager(context: &RequestContext<'_>) -> Result<String, Status> {
     let Some(name) = context.query.get("fieldManager") else {
         let agent = context.headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
         let name = agent.unwrap_or_default().split('/').next().unwrap_or_default();
@@ -365,7 +369,7 @@ fn patch_options(field: &str, reason: &str, message: &str) -> Status {
 
 /// What the body says; the query says it for clients that send no body.
 fn delete_options(
-    context: &Context<'_>,
+    context: &RequestContext<'_>,
     body: &serde_json::Value,
 ) -> Result<DeleteOptions, Status> {
     let mut options = DeleteOptions::from_object(body)?;

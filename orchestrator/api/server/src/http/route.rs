@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use podium_types::Resource;
-use podium_types::resource::{Action, Question, Subresource};
+use podium_types::resource::{Action, ReviewKind, Subresource};
 
 use crate::pipeline::Target;
 use crate::registry::Resources;
@@ -115,12 +115,12 @@ impl ResourcePath {
 
     /// Whether it is about what nodes or pods use.
     pub(super) fn is_measured(&self) -> bool {
-        self.resource.definition.question == Some(Question::Usage)
+        self.resource.definition.question == Some(ReviewKind::Usage)
     }
 
     /// Whether it is about what is wrong.
     pub(super) fn is_trouble(&self) -> bool {
-        self.resource.definition.question == Some(Question::Trouble)
+        self.resource.definition.question == Some(ReviewKind::Trouble)
     }
 
     /// Whether it is about a certificate.

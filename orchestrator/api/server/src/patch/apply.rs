@@ -5,15 +5,15 @@
 //!                                                                                nobody, or `force` ◄─┘└─► conflicts
 //! ```
 
-use podium_types::resource::Definition;
+use podium_types::resource::ResourceDefinition;
 use podium_types::schema::{Cursor, FieldValidation, check};
 use podium_types::{Kind, object};
 use serde_json::Value;
 
 use super::compare::Changes;
-use super::fields::Fields;
-use super::fields::tell::{Manner, tell};
-use super::managers::{Author, Entry, Managers};
+use super::field_set::FieldSet;
+use super::field_set::serialize::{ManagerOperation, tell};
+use super::managers::{Entry, FieldManager, Managers};
 use super::merge::{merge, prune};
 
 /// What `kubectl apply` without `--server-side` notes in objects: what it has said last.
@@ -25,9 +25,9 @@ const BEFORE_FIRST: &str = "before-first-apply";
 
 /// What somebody says of an object.
 #[derive(Debug, Clone, Copy)]
-pub struct Saying<'a> {
+pub struct ApplyRequest<'a> {
     /// Who.
-    pub author: Author<'a>,
+    pub author: FieldManager<'a>,
     /// The object, as far as they care for it.
     pub said: &'a Value,
     /// Whether they take what others own.
@@ -48,15 +48,15 @@ pub struct Conflict {
 /// # Errors
 /// The conflicts, if there are any and they are not to be forced.
 pub fn apply(
-    definition: &Definition,
+    definition: &ResourceDefinition,
     live: &Value,
     managers: &Managers,
-    saying: &Saying<'_>,
+    saying: &ApplyRequest<'_>,
 ) -> Result<(Value, Managers), Vec<Conflict>> {
     let kind = &definition.forms[0].kind;
     let before = managers.is_empty().then(|| before_first(definition, live, &saying.author));
     let managers = before.as_ref().unwrap_or(managers);
-    let (mut applied, managers) = match put(kind, live, managers, saying, &Fields::default()) {
+    let (mut applied, managers) = match put(kind, live, managers, saying, &FieldSet::default()) {
         Err(_) if saying.author.name == KUBECTL => {
             // What it has said in the other way, and is still so, is its own.
             let own = last_applied(kind, live).unwrap_or_default();
@@ -78,24 +78,32 @@ pub fn apply(
 
 /// Who owns what of an object that is made by being applied.
 #[must_use]
-pub fn owner_of_new(definition: &Definition, author: &Author<'_>, said: &Value) -> Managers {
+pub fn owner_of_new(
+    definition: &ResourceDefinition,
+    author: &FieldManager<'_>,
+    said: &Value,
+) -> Managers {
     let entry = Entry::new(author, true, fields_of(&definition.forms[0].kind, said));
     Managers(vec![entry].into_iter().filter(|entry| !entry.fields.is_empty()).collect())
 }
 
 /// Of an object about which nothing was noted, all that is there belongs to nobody in particular.
-fn before_first(definition: &Definition, live: &Value, author: &Author<'_>) -> Managers {
+fn before_first(
+    definition: &ResourceDefinition,
+    live: &Value,
+    author: &FieldManager<'_>,
+) -> Managers {
     let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
-    let told = tell(kind, apart, Manner::Written, live).unwrap_or_default();
+    let told = tell(kind, apart, ManagerOperation::Written, live).unwrap_or_default();
     let told = if author.part == "status" { told.status } else { told.main };
-    let author = Author { name: BEFORE_FIRST, ..*author };
-    Managers(vec![Entry::new(&author, false, Fields::of_told(&told))])
+    let author = FieldManager { name: BEFORE_FIRST, ..*author };
+    Managers(vec![Entry::new(&author, false, FieldSet::of_told(&told))])
 }
 
 /// What somebody owns who says this. An object in memory has no error.
-fn fields_of(kind: &Kind, said: &Value) -> Fields {
-    let told = tell(kind, false, Manner::Said, said);
-    told.map(|told| Fields::of_told(&told.main)).unwrap_or_default()
+fn fields_of(kind: &Kind, said: &Value) -> FieldSet {
+    let told = tell(kind, false, ManagerOperation::Said, said);
+    told.map(|told| FieldSet::of_told(&told.main)).unwrap_or_default()
 }
 
 /// The same, where conflicts about the fields in `own` are none.
@@ -103,10 +111,10 @@ fn put(
     kind: &Kind,
     live: &Value,
     managers: &Managers,
-    saying: &Saying<'_>,
-    own: &Fields,
+    saying: &ApplyRequest<'_>,
+    own: &FieldSet,
 ) -> Result<(Value, Managers), Vec<Conflict>> {
-    let Saying { author, said, force } = saying;
+    let ApplyRequest { author, said, force } = saying;
     let mut managers = managers.clone();
     let fields = fields_of(kind, said);
     let last = managers.applied_by(author);
@@ -117,7 +125,7 @@ fn put(
         let mut owned = fields.clone();
         managers.0.iter().for_each(|entry| owned.unite(&entry.fields));
         // Metadata that nobody owns is still the object's.
-        owned.put("f:metadata".to_owned(), Fields::this());
+        owned.put("f:metadata".to_owned(), FieldSet::this());
         prune(place, &mut applied, &last.fields, &owned);
         // What is said to be empty has gone with what it held.
         applied = merge(place, &applied, said);
@@ -147,7 +155,7 @@ fn put(
 }
 
 /// The fields that kubectl has applied from its side, as far as they are still as it said.
-fn last_applied(kind: &Kind, live: &Value) -> Option<Fields> {
+fn last_applied(kind: &Kind, live: &Value) -> Option<FieldSet> {
     let text = object::annotation(live, LAST_APPLIED)?;
     let said: Value = serde_json::from_str(text).ok()?;
     if said["apiVersion"] != *kind.api_version() {

@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 
 use podium_types::Kind;
-use podium_types::schema::{Cursor, Parts};
+use podium_types::schema::{Cursor, Granularity};
 use serde_json::{Map, Value};
 
-use super::fields::Fields;
-use super::fields::step;
-use super::fields::tell::NOBODYS;
+use super::field_set::FieldSet;
+use super::field_set::path_element;
+use super::field_set::serialize::NOBODYS;
 
 /// The differences of two objects of a kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Changes {
     /// What is new or another.
-    pub(super) written: Fields,
+    pub(super) written: FieldSet,
     /// What is gone, with all that was below it.
-    pub(super) gone: Fields,
+    pub(super) gone: FieldSet,
 }
 
 /// Whether two objects differ in anything that belongs to somebody.
@@ -45,7 +45,7 @@ impl Changes {
             let mut below = Self::default();
             let metadata = |object| metadata_of(object).unwrap_or(&none);
             below.compare_fields(place, metadata(old), metadata(new), &NOBODYS);
-            changes.put(step::field("metadata"), below);
+            changes.put(path_element::field("metadata"), below);
         }
         changes
     }
@@ -68,23 +68,23 @@ impl Changes {
         }
         match (place.parts(), old, new) {
             (
-                Parts::Fields | Parts::Entries | Parts::Any,
+                Granularity::Fields | Granularity::Entries | Granularity::Any,
                 Value::Object(old),
                 Value::Object(new),
             ) => self.compare_fields(place, old, new, &[]),
-            (Parts::Values, Value::Array(old), Value::Array(new)) => {
+            (Granularity::Values, Value::Array(old), Value::Array(new)) => {
                 for value in new.iter().filter(|value| !old.contains(value)) {
-                    self.written.put(step::value(value), Fields::this());
+                    self.written.put(path_element::value(value), FieldSet::this());
                 }
                 for value in old.iter().filter(|value| !new.contains(value)) {
-                    self.gone.put(step::value(value), Fields::this());
+                    self.gone.put(path_element::value(value), FieldSet::this());
                 }
             }
-            (Parts::Items(keys), Value::Array(old), Value::Array(new)) => {
-                let step = |item: &Value| step::item(keys, item);
+            (Granularity::Items(keys), Value::Array(old), Value::Array(new)) => {
+                let step = |item: &Value| path_element::item(keys, item);
                 self.compare_items(place, &by_step(old, step), &by_step(new, step));
             }
-            _ => self.written.unite(&Fields::this()),
+            _ => self.written.unite(&FieldSet::this()),
         }
     }
 
@@ -97,7 +97,7 @@ impl Changes {
     ) {
         let parts = place.parts();
         let below = |name: &str| match parts {
-            Parts::Any => Some(place),
+            Granularity::Any => Some(place),
             _ => place.field(name),
         };
         let ours = |name: &str| !except.contains(&name);
@@ -107,12 +107,14 @@ impl Changes {
             let mut changes = Self::default();
             match old.get(name) {
                 Some(before) => changes.compare(place, before, value),
-                None => changes.written = Fields::of_value(place, parts != Parts::Fields, value),
+                None => {
+                    changes.written = FieldSet::of_value(place, parts != Granularity::Fields, value)
+                }
             }
-            self.put(step::field(name), changes);
+            self.put(path_element::field(name), changes);
         }
         for name in old.keys().filter(|name| ours(name) && !new.contains_key(*name)) {
-            self.gone.put(step::field(name), Fields::this());
+            self.gone.put(path_element::field(name), FieldSet::this());
         }
     }
 
@@ -128,15 +130,15 @@ impl Changes {
             match (old.get(step).map(Vec::as_slice), &items[..]) {
                 (Some([old]), [new]) => changes.compare(place, old, new),
                 // Items that cannot be told apart are one.
-                (Some(old), new) if old != new => changes.written = Fields::this(),
+                (Some(old), new) if old != new => changes.written = FieldSet::this(),
                 (Some(_), _) => {}
-                (None, [new, ..]) => changes.written = Fields::of_value(place, true, new),
+                (None, [new, ..]) => changes.written = FieldSet::of_value(place, true, new),
                 (None, []) => {}
             }
             self.put(step.clone(), changes);
         }
         for step in old.keys().filter(|step| !new.contains_key(*step)) {
-            self.gone.put(step.clone(), Fields::this());
+            self.gone.put(step.clone(), FieldSet::this());
         }
     }
 }

@@ -10,7 +10,7 @@ use podium_types::Kind;
 use serde_json::{Value, json};
 
 use super::compare::Changes;
-use super::fields::Fields;
+use super::field_set::FieldSet;
 
 /// More entries of writers than this are not kept; the oldest become one. Who applies always keeps their own.
 const MOST_WRITERS: usize = 10;
@@ -21,7 +21,7 @@ const UPDATE: &str = "Update";
 
 /// Who does something to an object, and when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Author<'a> {
+pub struct FieldManager<'a> {
     /// What the program calls itself.
     pub name: &'a str,
     /// To which part of the object: `status`; empty for the object itself.
@@ -37,11 +37,11 @@ pub(super) struct Entry {
     pub(super) applies: bool,
     pub(super) part: String,
     pub(super) time: String,
-    pub(super) fields: Fields,
+    pub(super) fields: FieldSet,
 }
 
 impl Entry {
-    pub(super) fn new(author: &Author<'_>, applies: bool, fields: Fields) -> Self {
+    pub(super) fn new(author: &FieldManager<'_>, applies: bool, fields: FieldSet) -> Self {
         Self {
             manager: author.name.to_owned(),
             applies,
@@ -51,7 +51,7 @@ impl Entry {
         }
     }
 
-    fn is_of(&self, author: &Author<'_>, applies: bool) -> bool {
+    fn is_of(&self, author: &FieldManager<'_>, applies: bool) -> bool {
         self.applies == applies && self.manager == author.name && self.part == author.part
     }
 
@@ -67,13 +67,14 @@ impl Entry {
         if version.is_empty() || text("fieldsType") != "FieldsV1" {
             return None;
         }
-        let fields = entry.get("fieldsV1").map_or(Some(Fields::default()), Fields::from_json)?;
+        let fields =
+            entry.get("fieldsV1").map_or(Some(FieldSet::default()), FieldSet::from_json)?;
         Some(Self {
             manager: text("manager").to_owned(),
             applies,
             part: text("subresource").to_owned(),
             time: text("time").to_owned(),
-            fields: if version == api_version { fields } else { Fields::default() },
+            fields: if version == api_version { fields } else { FieldSet::default() },
         })
     }
 
@@ -131,7 +132,13 @@ impl Managers {
     }
 
     /// Notes what somebody has made of an object of a kind. Gives whether they have changed anything.
-    pub fn note(&mut self, kind: &Kind, author: &Author<'_>, old: &Value, new: &Value) -> bool {
+    pub fn note(
+        &mut self,
+        kind: &Kind,
+        author: &FieldManager<'_>,
+        old: &Value,
+        new: &Value,
+    ) -> bool {
         let changes = Changes::of(kind, old, new);
         let changed = !changes.is_empty();
         self.write(author, changes);
@@ -139,7 +146,7 @@ impl Managers {
     }
 
     /// What somebody has written is theirs, and nobody else's any more.
-    fn write(&mut self, author: &Author<'_>, changes: Changes) {
+    fn write(&mut self, author: &FieldManager<'_>, changes: Changes) {
         self.take(&changes);
         if !changes.written.is_empty() {
             match self.0.iter_mut().find(|entry| entry.is_of(author, false)) {
@@ -163,7 +170,7 @@ impl Managers {
     }
 
     /// Takes out what somebody has applied.
-    pub(super) fn applied_by(&mut self, author: &Author<'_>) -> Option<Entry> {
+    pub(super) fn applied_by(&mut self, author: &FieldManager<'_>) -> Option<Entry> {
         let place = self.0.iter().position(|entry| entry.is_of(author, true))?;
         Some(self.0.remove(place))
     }
@@ -192,11 +199,11 @@ impl Managers {
 mod tests {
     use serde_json::json;
 
-    use super::{Author, Changes, Fields, Managers};
+    use super::{Changes, FieldManager, FieldSet, Managers};
 
     fn written(name: &str) -> Changes {
-        let written = Fields::from_json(&json!({"f:data": {format!("f:{name}"): {}}}));
-        Changes { written: written.expect("FieldsV1"), gone: Fields::default() }
+        let written = FieldSet::from_json(&json!({"f:data": {format!("f:{name}"): {}}}));
+        Changes { written: written.expect("FieldsV1"), gone: FieldSet::default() }
     }
 
     #[test]
@@ -204,7 +211,7 @@ mod tests {
         let mut managers = Managers::default();
         for number in 0..30 {
             let (name, time) = (format!("w{number}"), format!("2026-11-21T10:00:{number:02}Z"));
-            managers.write(&Author { name: &name, part: "", time: &time }, written(&name));
+            managers.write(&FieldManager { name: &name, part: "", time: &time }, written(&name));
         }
         let entries = managers.to_json("v1").expect("entries");
         let entries = entries.as_array().expect("a list");

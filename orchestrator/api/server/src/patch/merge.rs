@@ -3,22 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use podium_types::Kind;
-use podium_types::schema::{Cursor, Parts};
+use podium_types::schema::{Cursor, Granularity};
 use serde_json::Value;
 
-use super::fields::{Fields, step};
+use super::field_set::{FieldSet, path_element};
 
 /// The value with what is said of it. Objects and maps are merged, and lists whose parts have owners; all else is replaced.
 pub(super) fn merge(place: Cursor<'_>, live: &Value, said: &Value) -> Value {
     match (place.parts(), live, said) {
         (
-            parts @ (Parts::Fields | Parts::Entries | Parts::Any),
+            parts @ (Granularity::Fields | Granularity::Entries | Granularity::Any),
             Value::Object(live),
             Value::Object(said),
         ) => {
             let mut merged = live.clone();
             for (name, said) in said {
-                let below = if parts == Parts::Any { Some(place) } else { place.field(name) };
+                let below = if parts == Granularity::Any { Some(place) } else { place.field(name) };
                 let value = match (below, live.get(name)) {
                     (Some(place), Some(live)) => merge(place, live, said),
                     _ => said.clone(),
@@ -27,15 +27,15 @@ pub(super) fn merge(place: Cursor<'_>, live: &Value, said: &Value) -> Value {
             }
             Value::Object(merged)
         }
-        (Parts::Values, Value::Array(live), Value::Array(said)) => {
-            Value::Array(woven(live, said, step::value, |_, said| said.clone()))
+        (Granularity::Values, Value::Array(live), Value::Array(said)) => {
+            Value::Array(woven(live, said, path_element::value, |_, said| said.clone()))
         }
-        (Parts::Items(keys), Value::Array(live), Value::Array(said)) => {
+        (Granularity::Items(keys), Value::Array(live), Value::Array(said)) => {
             let both = |live: &Value, said: &Value| match place.item() {
                 Some(place) => merge(place, live, said),
                 None => said.clone(),
             };
-            Value::Array(woven(live, said, |item| step::item(keys, item), both))
+            Value::Array(woven(live, said, |item| path_element::item(keys, item), both))
         }
         _ => said.clone(),
     }
@@ -52,21 +52,24 @@ pub(crate) fn added(kind: &Kind, live: &Value, said: &Value) -> Result<Value, St
 
 fn find_replaced(place: Cursor<'_>, live: &Value, said: &Value) -> Option<String> {
     match (place.parts(), live, said) {
-        (parts @ (Parts::Fields | Parts::Entries | Parts::Any), _, Value::Object(said)) => {
-            said.iter().find_map(|(name, said)| {
-                let below = if parts == Parts::Any { place } else { place.field(name)? };
-                Some(format!(".{name}{}", find_replaced(below, live.get(name)?, said)?))
-            })
-        }
-        (Parts::Items(keys), Value::Array(live), Value::Array(said)) => {
-            let live: BTreeMap<_, _> = live.iter().map(|it| (step::item(keys, it), it)).collect();
+        (
+            parts @ (Granularity::Fields | Granularity::Entries | Granularity::Any),
+            _,
+            Value::Object(said),
+        ) => said.iter().find_map(|(name, said)| {
+            let below = if parts == Granularity::Any { place } else { place.field(name)? };
+            Some(format!(".{name}{}", find_replaced(below, live.get(name)?, said)?))
+        }),
+        (Granularity::Items(keys), Value::Array(live), Value::Array(said)) => {
+            let live: BTreeMap<_, _> =
+                live.iter().map(|it| (path_element::item(keys, it), it)).collect();
             said.iter().find_map(|said| {
-                let step = step::item(keys, said);
+                let step = path_element::item(keys, said);
                 let below = find_replaced(place.item()?, live.get(&step)?, said)?;
-                Some(format!("{}{below}", step::shown(&step)))
+                Some(format!("{}{below}", path_element::shown(&step)))
             })
         }
-        (Parts::Values, ..) => None,
+        (Granularity::Values, ..) => None,
         _ => ((live.is_array() || live.is_object()) && live != said).then(String::new),
     }
 }
@@ -108,25 +111,25 @@ fn woven(
 
 /// Takes out of a value what is in `last` and in no set of those who own something now (`owned`). Who owns a field of an object owns
 /// that there is the object; an item of a list goes with all that is in it, unless somebody owns the item. What is empty then goes too.
-pub(super) fn prune(place: Cursor<'_>, value: &mut Value, last: &Fields, owned: &Fields) {
+pub(super) fn prune(place: Cursor<'_>, value: &mut Value, last: &FieldSet, owned: &FieldSet) {
     let parts = place.parts();
     match (parts, value) {
-        (Parts::Fields | Parts::Entries | Parts::Any, Value::Object(map)) => {
-            let is_struct = parts == Parts::Fields;
+        (Granularity::Fields | Granularity::Entries | Granularity::Any, Value::Object(map)) => {
+            let is_struct = parts == Granularity::Fields;
             map.retain(|name, value| {
-                let step = step::field(name);
+                let step = path_element::field(name);
                 let (last, owned) = (last.behind(&step), owned.behind(&step));
-                let is_in = |set: &Fields| set.has_this() || is_struct && !set.is_empty();
-                let below = if parts == Parts::Any { Some(place) } else { place.field(name) };
+                let is_in = |set: &FieldSet| set.has_this() || is_struct && !set.is_empty();
+                let below = if parts == Granularity::Any { Some(place) } else { place.field(name) };
                 (!is_in(last) || is_in(owned)) && keeps(below, value, last, owned)
             });
         }
-        (Parts::Values, Value::Array(items)) => items.retain(|value| {
-            let step = step::value(value);
+        (Granularity::Values, Value::Array(items)) => items.retain(|value| {
+            let step = path_element::value(value);
             !last.behind(&step).has_this() || owned.behind(&step).has_this()
         }),
-        (Parts::Items(keys), Value::Array(items)) => items.retain_mut(|item| {
-            let step = step::item(keys, item);
+        (Granularity::Items(keys), Value::Array(items)) => items.retain_mut(|item| {
+            let step = path_element::item(keys, item);
             let (last, owned) = (last.behind(&step), owned.behind(&step));
             (!last.has_this() || owned.has_this()) && keeps(place.item(), item, last, owned)
         }),
@@ -135,7 +138,7 @@ pub(super) fn prune(place: Cursor<'_>, value: &mut Value, last: &Fields, owned: 
 }
 
 /// Prunes a value; gives whether anything is left of it.
-fn keeps(place: Option<Cursor<'_>>, value: &mut Value, last: &Fields, owned: &Fields) -> bool {
+fn keeps(place: Option<Cursor<'_>>, value: &mut Value, last: &FieldSet, owned: &FieldSet) -> bool {
     let Some(place) = place.filter(|_| !last.is_empty()) else { return true };
     let is_empty = |value: &Value| match value {
         Value::Object(map) => map.is_empty(),
@@ -155,7 +158,7 @@ pub(crate) fn duplicate(kind: &Kind, said: &Value) -> Option<String> {
 fn find_duplicate(place: Cursor<'_>, value: &Value, way: &str) -> Option<String> {
     let parts = place.parts();
     let items = match value {
-        Value::Object(map) if !matches!(parts, Parts::Whole | Parts::Any) => {
+        Value::Object(map) if !matches!(parts, Granularity::Whole | Granularity::Any) => {
             return map.iter().find_map(|(name, value)| {
                 find_duplicate(place.field(name)?, value, &format!("{way}.{name}"))
             });
@@ -166,11 +169,11 @@ fn find_duplicate(place: Cursor<'_>, value: &Value, way: &str) -> Option<String>
     let mut seen = BTreeSet::new();
     items.iter().find_map(|item| {
         let step = match parts {
-            Parts::Values => step::value(item),
-            Parts::Items(keys) => step::item(keys, item),
+            Granularity::Values => path_element::value(item),
+            Granularity::Items(keys) => path_element::item(keys, item),
             _ => return None,
         };
-        let shown = step::shown(&step);
+        let shown = path_element::shown(&step);
         if !seen.insert(step) {
             return Some(format!("{way}: duplicate entries for key {shown}"));
         }

@@ -15,15 +15,15 @@ use podium_types::validation::{Cause, CauseReason};
 use podium_types::{GroupResource, Now, Resource, object};
 use serde_json::Value;
 
-use crate::audit::notes::note;
+use crate::audit::annotations::note;
 use crate::authentication::User;
 use crate::pipeline::{DeleteOptions, Pipeline, WriteOptions};
 use crate::status::Status;
 
 pub(crate) use exemptions::is_exempt;
 pub use pod_security_level::Level;
-pub use reinvocation::Rounds;
-pub use webhook_metrics::WebhookCalls;
+pub use reinvocation::Reinvocation;
+pub use webhook_metrics::WebhookMetrics;
 pub(crate) use webhook_metrics::WebhookResult;
 
 /// What is being done to the object.
@@ -35,7 +35,7 @@ pub enum Operation {
     Update,
     /// It is to go.
     Delete,
-    /// Somebody connects to it: exec, attach, port-forward, proxy. Only [`Configured`] stages hear of it.
+    /// Somebody connects to it: exec, attach, port-forward, proxy. Only [`DynamicPlugin`] stages hear of it.
     Connect,
 }
 
@@ -65,7 +65,7 @@ pub enum Options<'a> {
 
 /// A request, as stages see it.
 #[derive(Clone, Copy)]
-pub struct Review<'a> {
+pub struct AdmissionRequest<'a> {
     /// Who asks.
     pub user: &'a User,
     /// What for.
@@ -111,7 +111,7 @@ impl Warnings {
     }
 }
 
-impl Review<'_> {
+impl AdmissionRequest<'_> {
     /// Whether a new object of this resource is made.
     #[must_use]
     pub fn creates(&self, resource: &GroupResource) -> bool {
@@ -142,40 +142,40 @@ impl Review<'_> {
 }
 
 /// May change an object (in its stored form). Runs again if the write has to be tried again.
-pub trait Mutating: Send + Sync {
+pub trait MutatingPlugin: Send + Sync {
     /// Changes the object, or refuses it.
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>>;
 }
 
 /// May refuse an object.
-pub trait Validating: Send + Sync {
+pub trait ValidatingPlugin: Send + Sync {
     /// Looks at the object as it will be stored; for a deletion, at the one that is to go.
     fn admit<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>>;
 }
 
 /// Stages that users configure. They hear of all that a client asks for, also of bindings, evictions and connections, and of nothing
 /// that is exempt. What they are given is for [`crate::admission::matching`], which knows what it is.
-pub trait Configured: Send + Sync {
-    /// Changes the object by [`crate::admission::matching::Seen::put_back`], or refuses it. Called once in each round.
+pub trait DynamicPlugin: Send + Sync {
+    /// Changes the object by [`crate::admission::matching::VersionedRequest::put_back`], or refuses it. Called once in each round.
     fn mutate<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a mut Value,
-        rounds: &'a mut Rounds,
+        rounds: &'a mut Reinvocation,
     ) -> BoxFuture<'a, Result<(), Status>>;
 
     /// May refuse it.
     fn validate<'a>(
         &'a self,
-        review: Review<'a>,
+        review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>>;
 
@@ -185,11 +185,11 @@ pub trait Configured: Send + Sync {
 
 /// The lists.
 #[derive(Clone)]
-pub struct Admission {
+pub struct AdmissionChain {
     /// In this order, each sees what the one before made.
-    pub mutating: Vec<Arc<dyn Mutating>>,
+    pub mutating: Vec<Arc<dyn MutatingPlugin>>,
     /// In this order; the first refusal counts.
-    pub validating: Vec<Arc<dyn Validating>>,
+    pub validating: Vec<Arc<dyn ValidatingPlugin>>,
     /// In this order, behind each of the two.
-    pub configured: Vec<Arc<dyn Configured>>,
+    pub configured: Vec<Arc<dyn DynamicPlugin>>,
 }

@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use super::{Pipeline, Target, WriteOptions};
 use crate::authentication::User;
+use crate::host_traits;
 use crate::pipeline::admission_chain::{
-    Configured, Operation, Options, Review, Rounds, Warnings, is_exempt,
+    AdmissionRequest, DynamicPlugin, Operation, Options, Reinvocation, Warnings, is_exempt,
 };
-use crate::seams;
 use crate::status::Status;
 
 impl Pipeline {
@@ -23,16 +23,16 @@ impl Pipeline {
 
     /// A name for one question to a server of others.
     pub(crate) fn new_uid(&self) -> String {
-        seams::uid(self.ids.random())
+        host_traits::uid(self.ids.random())
     }
 
     /// Lets all stages change an object. Gives whether one did that users have configured.
     pub(super) async fn mutate(
         &self,
-        review: Review<'_>,
+        review: AdmissionRequest<'_>,
         object: &mut Value,
     ) -> Result<bool, Status> {
-        let mut rounds = Rounds::default();
+        let mut rounds = Reinvocation::default();
         loop {
             // They know objects that are stored, on their way into the store.
             if review.operation == Operation::Update || review.is_creation() {
@@ -50,14 +50,18 @@ impl Pipeline {
     }
 
     /// Lets all stages refuse an object.
-    pub(super) async fn admit(&self, review: Review<'_>, object: &Value) -> Result<(), Status> {
+    pub(super) async fn admit(
+        &self,
+        review: AdmissionRequest<'_>,
+        object: &Value,
+    ) -> Result<(), Status> {
         self.admit_built_in(review, object).await?;
         self.admit_configured(review, object).await
     }
 
     pub(super) async fn admit_built_in(
         &self,
-        review: Review<'_>,
+        review: AdmissionRequest<'_>,
         object: &Value,
     ) -> Result<(), Status> {
         for stage in &self.admission.validating {
@@ -66,7 +70,11 @@ impl Pipeline {
         Ok(())
     }
 
-    async fn admit_configured(&self, review: Review<'_>, object: &Value) -> Result<(), Status> {
+    async fn admit_configured(
+        &self,
+        review: AdmissionRequest<'_>,
+        object: &Value,
+    ) -> Result<(), Status> {
         for stage in self.configured(review) {
             stage.validate(review, object).await?;
         }
@@ -88,7 +96,7 @@ impl Pipeline {
         // What is connected to has just been read.
         let state = if options.is_some() { self.view().await? } else { self.store.local() };
         let warnings = Warnings::default();
-        let review = Review {
+        let review = AdmissionRequest {
             user,
             operation: if options.is_some() { Operation::Create } else { Operation::Connect },
             resource: &target.resource,
@@ -113,7 +121,7 @@ impl Pipeline {
         self.admission.configured.iter().any(|stage| stage.may_hold_up(state, resource))
     }
 
-    fn configured(&self, review: Review<'_>) -> &[std::sync::Arc<dyn Configured>] {
+    fn configured(&self, review: AdmissionRequest<'_>) -> &[std::sync::Arc<dyn DynamicPlugin>] {
         if is_exempt(review) { &[] } else { &self.admission.configured }
     }
 }

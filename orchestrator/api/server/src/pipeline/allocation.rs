@@ -17,19 +17,19 @@ use podium_types::{GroupResource, Resource, object};
 use serde_json::Value;
 
 use super::cluster_ips::{self, Allocator};
-use super::write::Write;
-use super::{Config, Pipeline, families, node_ports, pod_ranges};
-use crate::bugs::Bug;
+use super::write::PendingWrite;
+use super::{Config, Pipeline, ip_families, node_ports, pod_cidrs};
+use crate::planted_bugs::Bug;
 use crate::status::Status;
 
 /// The keys that an object holds. (An IPAddress may hold one, too: [`cluster_ips`] knows.)
 pub(super) fn of(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     if *resource == resources::NODES {
         let ranges = object::list_at(object, &["spec", "podCIDRs"]).iter();
-        return ranges.filter_map(Value::as_str).map(pod_ranges::claim).collect();
+        return ranges.filter_map(Value::as_str).map(pod_cidrs::claim).collect();
     }
     if *resource == resources::SERVICE_CIDRS && service_cidr::pod_range(object).is_some() {
-        return BTreeSet::from([families::CLAIM.to_owned()]);
+        return BTreeSet::from([ip_families::CLAIM.to_owned()]);
     }
     if *resource != resources::SERVICES {
         return BTreeSet::new();
@@ -52,13 +52,13 @@ pub(super) fn fill(
 ) -> Result<(), Status> {
     let stored_as = resource.stored_as();
     let causes = if *stored_as == resources::NODES {
-        let cause = config.pods.and_then(|pods| pod_ranges::fill(object, pods, view, random).err());
+        let cause = config.pods.and_then(|pods| pod_cidrs::fill(object, pods, view, random).err());
         cause.into_iter().collect()
     } else if *stored_as == resources::SERVICES {
         fill_service(object, config, view, random)
     } else if *stored_as == resources::SERVICE_CIDRS {
         let cause = cluster_ips::check_range(object, config, view);
-        cause.or_else(|| families::check_range(object, view)).into_iter().collect()
+        cause.or_else(|| ip_families::check_range(object, view)).into_iter().collect()
     } else if *stored_as == resources::IP_ADDRESSES {
         return cluster_ips::check_holder(object, view);
     } else {
@@ -85,7 +85,7 @@ fn fill_service(service: &mut Value, config: &Config, view: &View, random: u128)
 /// The stored object of that name; null if there is none.
 pub(super) fn stored(resource: GroupResource, object: &Value, view: &View) -> Value {
     let record = view.get(&object::key_of(resource, object).storage_key());
-    record.map(|record| super::served::parse(record)).unwrap_or_default()
+    record.map(|record| super::served_object::parse(record)).unwrap_or_default()
 }
 
 /// A rule that a value breaks.
@@ -105,16 +105,16 @@ impl Pipeline {
         owner: &Arc<str>,
         (old, new): (Option<&Value>, Option<&Value>),
         view: &View,
-        write: &mut Write,
+        write: &mut PendingWrite,
     ) {
-        super::joining::settle(resource, (old, new), view, write);
+        super::join::settle(resource, (old, new), view, write);
         if *resource == resources::IP_ADDRESSES {
             return cluster_ips::settle_holder(owner, (old, new), view, write);
         }
         let keys = |object: Option<&Value>| object.map(|it| of(resource, it)).unwrap_or_default();
         let (had, has) = (keys(old), keys(new));
         if let Some(pods) = self.config.pods {
-            pod_ranges::settle(pods, (resource, owner), has.difference(&had), view, write);
+            pod_cidrs::settle(pods, (resource, owner), has.difference(&had), view, write);
         }
         for key in has.difference(&had) {
             let key: Arc<str> = key.as_str().into();

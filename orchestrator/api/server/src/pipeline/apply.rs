@@ -7,12 +7,13 @@ use serde_json::{Value, json};
 
 use super::create::{complete, other_name};
 use super::read::check_verb;
-use super::update::Wanted;
+use super::update::UpdatedObject;
 use super::{
-    Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode, managed, scale,
+    Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, WriteResult, decode, managed_fields,
+    scale,
 };
 use crate::authentication::User;
-use crate::patch::{self, Author, Saying};
+use crate::patch::{self, ApplyRequest, FieldManager};
 use crate::status::Status;
 
 impl Pipeline {
@@ -28,7 +29,7 @@ impl Pipeline {
         input: Input,
         force: bool,
         options: &WriteOptions,
-    ) -> Result<(Written, bool), Status> {
+    ) -> Result<(WriteResult, bool), Status> {
         self.authorize_target(user, "patch", target).await?;
         check_verb(target, Verb::Patch)?;
         let said = said(target, input, options)?;
@@ -59,18 +60,18 @@ impl Pipeline {
         said: &Decoded,
         force: bool,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         let definition = &target.resource.definition;
         let (said, warnings) = (of_part(target, &said.object), &said.warnings);
-        let (name, time) = (managed::name(user, options), self.now().time());
-        let author = Author { name, part: target.part_name(), time: &time };
-        let saying = Saying { author, said: &said, force };
+        let (name, time) = (managed_fields::name(user, options), self.now().time());
+        let author = FieldManager { name, part: target.part_name(), time: &time };
+        let saying = ApplyRequest { author, said: &said, force };
         let wanted = |stored: &Value, _: &Value| {
             let managers = patch::managers_of(definition, stored);
             let applied = patch::apply(definition, stored, &managers, &saying);
             let (object, managers) =
                 applied.map_err(|conflicts| Status::apply_conflict(&conflicts))?;
-            Ok(Wanted { object, warnings: warnings.clone(), managers: Some(managers) })
+            Ok(UpdatedObject { object, warnings: warnings.clone(), managers: Some(managers) })
         };
         self.change(user, target, options, &wanted, &|_| None).await
     }
@@ -81,7 +82,7 @@ impl Pipeline {
         target: &Target<'_>,
         said: &Decoded,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         let (names, definition) = (&target.resource.names, &target.resource.definition);
@@ -93,12 +94,13 @@ impl Pipeline {
             return Err(Status::conflict(names, target.name, &why));
         }
         let time = self.now().time();
-        let author = Author { name: managed::name(user, options), part: "", time: &time };
+        let author =
+            FieldManager { name: managed_fields::name(user, options), part: "", time: &time };
         let owners = patch::owner_of_new(definition, &author, &of_part(target, &said.object));
         let mut wanted = said.clone();
         complete(target, &mut wanted.object)?;
         let noted = owners.to_json(definition.forms[0].kind.api_version());
-        managed::note(&mut wanted.object, Some(noted.unwrap_or_else(|| json!([]))));
+        managed_fields::note(&mut wanted.object, Some(noted.unwrap_or_else(|| json!([]))));
         self.make_object(user, target, wanted, options).await
     }
 }
@@ -123,7 +125,7 @@ fn said(target: &Target<'_>, input: Input, options: &WriteOptions) -> Result<Dec
         FieldValidation::Warn => warnings,
         FieldValidation::Strict | FieldValidation::Ignore => Vec::new(),
     };
-    if managed::take(&mut object).is_some() {
+    if managed_fields::take(&mut object).is_some() {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
     match object::name(&object) {

@@ -3,15 +3,15 @@
 use podium_store::{Guard, Outcome, View};
 use podium_types::kind::resources;
 use podium_types::step::Binding;
-use podium_types::{ObjectKey, canonical, containment, object};
+use podium_types::{ObjectKey, canonical, object, panic_containment};
 use serde_json::{Value, json};
 
-use super::served::parse;
-use super::write::Write;
-use super::{Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, decode};
+use super::served_object::parse;
+use super::write::PendingWrite;
+use super::{Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, WriteResult, decode};
 use crate::authentication::User;
-use crate::bugs::Bug;
-use crate::seams;
+use crate::host_traits;
+use crate::planted_bugs::Bug;
 use crate::status::Status;
 
 impl Pipeline {
@@ -82,14 +82,14 @@ impl Pipeline {
         &self,
         bindings: &[Binding],
         view: &View,
-    ) -> (Vec<Result<u64, Status>>, Write) {
-        let (mut answers, mut write) = (Vec::new(), Write::default());
+    ) -> (Vec<Result<u64, Status>>, PendingWrite) {
+        let (mut answers, mut write) = (Vec::new(), PendingWrite::default());
         for binding in bindings {
             if write.is_full() {
                 break;
             }
-            seams::take_turns(answers.len()).await;
-            let _blame = containment::blame(&binding.pod);
+            host_traits::take_turns(answers.len()).await;
+            let _blame = panic_containment::blame(&binding.pod);
             let bound = self.put_on_node(binding, &Value::Null, view, &mut write);
             answers.push(bound.map(|()| 0));
         }
@@ -102,7 +102,7 @@ impl Pipeline {
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         let mut decoded = decode::decode(target.kind(), input, options.field_validation)?;
         let said = self.admit_action(user, target, &mut decoded.object, Some(options)).await?;
         decoded.warnings.extend(said);
@@ -120,11 +120,14 @@ impl Pipeline {
         let annotations = object::at(&object, &["metadata", "annotations"]);
         for _ in 0..MOST_ATTEMPTS {
             let view = self.view().await?;
-            let mut write = Write::default();
+            let mut write = PendingWrite::default();
             self.put_on_node(&binding, annotations, &view, &mut write)?;
             let done = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
-            let written =
-                |revision| Written { object: done, revision, warnings: decoded.warnings.clone() };
+            let written = |revision| WriteResult {
+                object: done,
+                revision,
+                warnings: decoded.warnings.clone(),
+            };
             if options.dry_run {
                 return Ok(written(0));
             }
@@ -141,7 +144,7 @@ impl Pipeline {
         binding: &Binding,
         annotations: &Value,
         view: &View,
-        write: &mut Write,
+        write: &mut PendingWrite,
     ) -> Result<(), Status> {
         let Binding { pod: key, uid, node } = binding;
         let conflict = |why: String| {

@@ -25,11 +25,11 @@ use podium_types::{ObjectKey, canonical, object};
 use serde_json::{Value, json};
 
 use super::allocation::invalid;
-use super::served::parse;
-use super::write::Write;
-use super::{Config, Pipeline, families};
-use crate::bugs::Bug;
-use crate::seams;
+use super::served_object::parse;
+use super::write::PendingWrite;
+use super::{Config, Pipeline, ip_families};
+use crate::host_traits;
+use crate::planted_bugs::Bug;
 use crate::status::Status;
 
 const CLAIMS: &str = "/claims/cluster-ip/";
@@ -114,7 +114,9 @@ impl<'a> Allocator<'a> {
             object::map_of(spec).retain(|field, _| !field.starts_with("ipFamil"));
             return Vec::new();
         }
-        if let Err(cause) = families::settle(spec, old, self.view.get(families::CLAIM).is_some()) {
+        if let Err(cause) =
+            ip_families::settle(spec, old, self.view.get(ip_families::CLAIM).is_some())
+        {
             return vec![cause];
         }
         if spec["clusterIP"] == "None" {
@@ -124,7 +126,7 @@ impl<'a> Allocator<'a> {
         let given = addresses.iter().filter_map(Value::as_str);
         let mut causes: Vec<Cause> = given.filter_map(|it| self.check_address(it)).collect();
         for family in object::list_at(spec, &["ipFamilies"]).iter().skip(addresses.len()) {
-            let Some(address) = self.free_address(family == families::IPV6) else {
+            let Some(address) = self.free_address(family == ip_families::IPV6) else {
                 let why = "failed to allocate a serviceIP: range is full";
                 causes.push(invalid("spec.clusterIPs", &Value::Null, why));
                 return causes;
@@ -206,7 +208,13 @@ impl<'a> Allocator<'a> {
 
 impl Pipeline {
     /// Adds to a transaction the IPAddress of an address that a Service takes, and that its range stays.
-    pub(super) fn announce(&self, address: &str, service: &Value, view: &View, write: &mut Write) {
+    pub(super) fn announce(
+        &self,
+        address: &str,
+        service: &Value,
+        view: &View,
+        write: &mut PendingWrite,
+    ) {
         let gives =
             |range: Cidr| address.parse::<IpAddr>().is_ok_and(|address| range.gives(address));
         let ranges = ranges(&self.config, view);
@@ -215,7 +223,7 @@ impl Pipeline {
         }
         let (namespace, name) = (object::namespace(service), object::name(service));
         let mut told = ip_address::of_service(address, namespace, name);
-        object::set_metadata(&mut told, "uid", Some(json!(seams::uid(self.ids.random()))));
+        object::set_metadata(&mut told, "uid", Some(json!(host_traits::uid(self.ids.random()))));
         object::set_metadata(&mut told, "creationTimestamp", Some(json!(self.now().time())));
         // One that is there was left by an earlier version, which frees addresses and does not know of this.
         write.put(record_key(address), canonical::encode(&told));
@@ -250,7 +258,7 @@ pub(super) fn settle_holder(
     owner: &Arc<str>,
     (old, new): (Option<&Value>, Option<&Value>),
     view: &View,
-    write: &mut Write,
+    write: &mut PendingWrite,
 ) {
     let Some(address) = new.or(old).map(object::name) else { return };
     let key: Arc<str> = claim(address).into();

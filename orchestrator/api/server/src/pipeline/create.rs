@@ -11,16 +11,19 @@ use podium_types::{ObjectKey, Resource, object, strategy, validation};
 use serde_json::{Value, json};
 
 use super::read::check_verb;
-use super::room::{self, Growth};
-use super::served::parse;
-use super::write::Write;
+use super::served_object::parse;
+use super::store_capacity::{self, Growth};
+use super::write::PendingWrite;
 use super::{
-    Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation, decode, managed,
+    Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, WriteResult, allocation, decode,
+    managed_fields,
 };
 use crate::authentication::User;
-use crate::bugs::Bug;
-use crate::pipeline::admission_chain::{Operation as Doing, Options, Review, Warnings};
-use crate::seams;
+use crate::host_traits;
+use crate::pipeline::admission_chain::{
+    AdmissionRequest, Operation as AdmissionOperation, Options, Warnings,
+};
+use crate::planted_bugs::Bug;
 use crate::status::Status;
 
 /// Names stay valid with a suffix behind them.
@@ -41,7 +44,7 @@ const SERVER_FIELDS: [&str; 6] = [
 ];
 
 /// A new object that nobody has anything against.
-struct Admitted<'a> {
+struct AdmittedObject<'a> {
     object: Value,
     /// Which has to stay as it is.
     namespace: Option<&'a Arc<Record>>,
@@ -59,7 +62,7 @@ impl Pipeline {
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         if let Some(question) = target.resource.definition.question {
@@ -80,7 +83,7 @@ impl Pipeline {
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         let wanted = self.wanted(target, input, options)?;
         self.make_object(user, target, wanted, options).await
     }
@@ -92,14 +95,14 @@ impl Pipeline {
         target: &Target<'_>,
         wanted: Decoded,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         let Decoded { object: wanted, mut warnings } = wanted;
         let generated = object::name(&wanted).is_empty();
         let (names, name) = (&target.resource.names, object::name(&wanted));
         let mut busy = Status::conflict(names, name, "too many others write at the same time");
         for _ in 0..MOST_ATTEMPTS {
             let view = self.view().await?;
-            let mut write = Write::default();
+            let mut write = PendingWrite::default();
             let drafted = self.draft_new(user, target, &wanted, &view, options, &mut write).await;
             let object = match drafted {
                 Err(status) if generated && status.reason == "AlreadyExists" => {
@@ -155,7 +158,7 @@ impl Pipeline {
                 Ok(view) => view,
                 Err(status) => return vec![Err(status); objects.len()],
             };
-            let mut write = Write::default();
+            let mut write = PendingWrite::default();
             let answers = if self.may_be_held_up(&view, &target.resource) {
                 self.add_asked(user, target, (objects, together), &view, &mut write).await
             } else {
@@ -182,14 +185,14 @@ impl Pipeline {
         target: &Target<'_>,
         objects: &[Value],
         view: &View,
-        write: &mut Write,
+        write: &mut PendingWrite,
     ) -> Vec<Result<u64, Status>> {
         let mut answers = Vec::new();
         for object in objects {
             if write.is_full() {
                 break;
             }
-            seams::take_turns(answers.len()).await;
+            host_traits::take_turns(answers.len()).await;
             answers.push(match self.admit_one(user, target, object, view).await {
                 Ok(admitted) => {
                     self.enter_new(user, target, admitted, view, write).await.map(|_| 0)
@@ -207,7 +210,7 @@ impl Pipeline {
         target: &Target<'_>,
         (objects, together): (&[Value], usize),
         view: &View,
-        write: &mut Write,
+        write: &mut PendingWrite,
     ) -> Vec<Result<u64, Status>> {
         let (mut asked, mut answers) = (Vec::new(), Vec::new());
         for object in objects.iter().take(together) {
@@ -237,7 +240,7 @@ impl Pipeline {
         target: &Target<'_>,
         object: &Value,
         view: &'a View,
-    ) -> Result<Admitted<'a>, Status> {
+    ) -> Result<AdmittedObject<'a>, Status> {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         let options = WriteOptions::default();
@@ -254,7 +257,7 @@ impl Pipeline {
     ) -> Result<Decoded, Status> {
         let resource = &target.resource;
         let mut decoded = decode::decode(&resource.kind, input, options.field_validation)?;
-        managed::take(&mut decoded.object);
+        managed_fields::take(&mut decoded.object);
         complete(target, &mut decoded.object)?;
         Ok(decoded)
     }
@@ -267,7 +270,7 @@ impl Pipeline {
         wanted: &Value,
         view: &View,
         options: &WriteOptions,
-        write: &mut Write,
+        write: &mut PendingWrite,
     ) -> Result<Value, Status> {
         let admitted = self.admit_new(user, target, wanted, view, options).await?;
         self.enter_new(user, target, admitted, view, write).await
@@ -281,14 +284,14 @@ impl Pipeline {
         wanted: &Value,
         view: &'a View,
         options: &WriteOptions,
-    ) -> Result<Admitted<'a>, Status> {
+    ) -> Result<AdmittedObject<'a>, Status> {
         let (resource, warnings) = (&target.resource, Warnings::default());
         let mut object = wanted.clone();
         let namespace = self.namespace_of_new(target, object::name(&object), view)?;
         self.settle_name(&mut object);
-        let review = Review {
+        let review = AdmissionRequest {
             user,
-            operation: Doing::Create,
+            operation: AdmissionOperation::Create,
             resource,
             subresource: "",
             namespace: target.namespace,
@@ -313,13 +316,13 @@ impl Pipeline {
             return Err(Status::invalid(&resource.kind, object::name(&object), &causes));
         }
         self.authorize_signer(user, target, None, &object).await?;
-        self.admit(Review { name: object::name(&object), ..review }, &object).await?;
-        let owners = match managed::noted(wanted) {
+        self.admit(AdmissionRequest { name: object::name(&object), ..review }, &object).await?;
+        let owners = match managed_fields::noted(wanted) {
             Some(owners) => Some(owners.clone()).filter(|owners| *owners != json!([])),
             None => self.owners_of_new(user, options, &resource.definition, (wanted, &object)),
         };
-        managed::note(&mut object, owners);
-        Ok(Admitted { object, namespace, warnings: warnings.take() })
+        managed_fields::note(&mut object, owners);
+        Ok(AdmittedObject { object, namespace, warnings: warnings.take() })
     }
 
     /// The rest, which waits for nothing but the store: from here on the write has the turn of its namespace's quotas.
@@ -327,11 +330,12 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        admitted: Admitted<'_>,
+        admitted: AdmittedObject<'_>,
         view: &View,
-        write: &mut Write,
+        write: &mut PendingWrite,
     ) -> Result<Value, Status> {
-        let (resource, Admitted { object, namespace, warnings }) = (&target.resource, admitted);
+        let (resource, AdmittedObject { object, namespace, warnings }) =
+            (&target.resource, admitted);
         for warning in warnings {
             write.warnings.say(warning);
         }
@@ -345,7 +349,7 @@ impl Pipeline {
         self.charge(target, view, (None, Some(&object)), write).await?;
 
         let quota = self.store_quota();
-        write.end_at(room::limit(quota, user, resource.stored_as(), Growth::New));
+        write.end_at(store_capacity::limit(quota, user, resource.stored_as(), Growth::New));
         write.guard(Guard::Absent(key.clone()));
         if let Some(namespace) = namespace {
             write.rest_on(namespace);
@@ -361,7 +365,7 @@ impl Pipeline {
         for field in SERVER_FIELDS {
             object::set_metadata(object, field, None);
         }
-        object::set_metadata(object, "uid", Some(json!(seams::uid(self.ids.random()))));
+        object::set_metadata(object, "uid", Some(json!(host_traits::uid(self.ids.random()))));
         object::set_metadata(object, "creationTimestamp", Some(json!(self.now().time())));
         strategy::prepare_create(&resource.definition, object);
     }
@@ -400,7 +404,7 @@ impl Pipeline {
                 .rev()
                 .find(|at| prefix.is_char_boundary(*at));
             let prefix = &prefix[..end.unwrap_or_default()];
-            let name = format!("{prefix}{}", seams::suffix(self.ids.random()));
+            let name = format!("{prefix}{}", host_traits::suffix(self.ids.random()));
             object::set_metadata(object, "name", Some(name.into()));
         }
     }
@@ -412,12 +416,12 @@ impl Pipeline {
         mut object: Value,
         revision: Option<u64>,
         warnings: Vec<String>,
-    ) -> Written {
+    ) -> WriteResult {
         object::set_resource_version(&mut object, revision);
         if let Some(conversion) = target.resource.conversion() {
             object = (conversion.from_storage)(&object);
         }
-        Written { object, revision: revision.unwrap_or_default(), warnings }
+        WriteResult { object, revision: revision.unwrap_or_default(), warnings }
     }
 }
 

@@ -13,19 +13,21 @@
 use std::sync::Arc;
 
 use podium_store::{Outcome, Record, View};
-use podium_types::custom::standing;
+use podium_types::crd::naming;
 use podium_types::resource::{Deletion, Verb};
 use podium_types::{Propagation, Resource, namespace, object, time};
 use serde_json::{Value, json};
 
-use super::evict::Disrupt;
+use super::evict::DisruptionCheck;
 use super::read::check_verb;
-use super::served::parse;
-use super::write::Write;
-use super::{DeleteOptions, ListOptions, MOST_ATTEMPTS, Pipeline, Served, Target};
+use super::served_object::parse;
+use super::write::PendingWrite;
+use super::{DeleteOptions, ListOptions, MOST_ATTEMPTS, Pipeline, ServedObject, Target};
 use crate::authentication::User;
-use crate::bugs::Bug;
-use crate::pipeline::admission_chain::{Operation as Doing, Options, Review, Warnings};
+use crate::pipeline::admission_chain::{
+    AdmissionRequest, Operation as AdmissionOperation, Options, Warnings,
+};
+use crate::planted_bugs::Bug;
 use crate::status::{self, Status};
 
 const ORPHAN: &str = "orphan";
@@ -37,7 +39,7 @@ const IMMORTAL: [&str; 3] = [namespace::DEFAULT, namespace::SYSTEM, namespace::P
 
 /// How a deletion stands.
 #[derive(Debug, Clone)]
-pub struct Deleted {
+pub struct DeleteResult {
     /// The object as served: as it last was, or as it is now, with its deletionTimestamp.
     pub object: Value,
     /// Whether it is gone.
@@ -48,7 +50,7 @@ pub struct Deleted {
     pub warnings: Vec<String>,
 }
 
-impl Deleted {
+impl DeleteResult {
     /// What clients get: a Status if the object is gone, except for kinds that always answer with the object.
     #[must_use]
     pub fn answer(&self, resource: &Arc<Resource>) -> Value {
@@ -62,7 +64,7 @@ impl Deleted {
     /// The object as clients see it.
     #[must_use]
     pub fn shown(&self, resource: &Arc<Resource>) -> Value {
-        let served = Served::made(Arc::clone(resource), self.object.clone());
+        let served = ServedObject::made(Arc::clone(resource), self.object.clone());
         serde_json::from_slice(&served.json()).unwrap_or_default()
     }
 }
@@ -87,7 +89,7 @@ impl Pipeline {
         user: &User,
         target: &Target<'_>,
         options: &DeleteOptions,
-    ) -> Result<Deleted, Status> {
+    ) -> Result<DeleteResult, Status> {
         self.authorize_target(user, "delete", target).await?;
         check_verb(target, Verb::Delete)?;
         self.delete_object(user, target, options).await
@@ -103,7 +105,7 @@ impl Pipeline {
         target: &Target<'_>,
         which: &ListOptions,
         options: &DeleteOptions,
-    ) -> Result<Vec<Deleted>, Status> {
+    ) -> Result<Vec<DeleteResult>, Status> {
         self.authorize_target(user, "deletecollection", target).await?;
         check_verb(target, Verb::DeleteCollection)?;
         let listing = self.list(&User::system("delete-collection"), target, which).await?;
@@ -129,7 +131,7 @@ impl Pipeline {
         user: &User,
         target: &Target<'_>,
         options: &DeleteOptions,
-    ) -> Result<Deleted, Status> {
+    ) -> Result<DeleteResult, Status> {
         self.delete_disrupting(user, target, options, None).await
     }
 
@@ -140,8 +142,8 @@ impl Pipeline {
         user: &User,
         target: &Target<'_>,
         options: &DeleteOptions,
-        disrupt: Option<&Disrupt<'_>>,
-    ) -> Result<Deleted, Status> {
+        disrupt: Option<&DisruptionCheck<'_>>,
+    ) -> Result<DeleteResult, Status> {
         let resource = &target.resource;
         if resource.definition.deletion == Deletion::Namespace && IMMORTAL.contains(&target.name) {
             let why = "this namespace may not be deleted";
@@ -161,10 +163,10 @@ impl Pipeline {
             object::set_resource_version(&mut stored, None);
             let deleted = |stored, revision, gone| {
                 let object = self.written(target, stored, Some(revision), Vec::new()).object;
-                Deleted { object, gone, revision, warnings }
+                DeleteResult { object, gone, revision, warnings }
             };
 
-            let mut write = Write::default();
+            let mut write = PendingWrite::default();
             write.rest_on(&record);
             if let Some(disrupt) = disrupt {
                 disrupt(&view, &mut stored, &mut write)?;
@@ -196,7 +198,7 @@ impl Pipeline {
             if let Outcome::Committed { revision } = self.commit(write).await? {
                 let shown = if gone { present } else { revision.0 };
                 let deleted = deleted(stored, shown, gone);
-                return Ok(Deleted { revision: revision.0, ..deleted });
+                return Ok(DeleteResult { revision: revision.0, ..deleted });
             }
         }
         Err(Status::modified(&resource.names, target.name))
@@ -212,9 +214,9 @@ impl Pipeline {
         view: &View,
     ) -> Result<Vec<String>, Status> {
         let warnings = Warnings::default();
-        let review = Review {
+        let review = AdmissionRequest {
             user,
-            operation: Doing::Delete,
+            operation: AdmissionOperation::Delete,
             resource: &target.resource,
             subresource: "",
             namespace: target.namespace,
@@ -332,7 +334,7 @@ fn plan(
     if resource.definition.deletion == Deletion::Definition
         && object::deletion_timestamp(stored).is_none()
     {
-        object::add_finalizer(&mut object, standing::FINALIZER);
+        object::add_finalizer(&mut object, naming::FINALIZER);
     }
     let waits = waits(resource, &object);
     let grace = grace_seconds(resource, &object, options);

@@ -11,9 +11,9 @@ use podium_types::selector::LabelSelector;
 use podium_types::{ObjectKey, canonical, object};
 use serde_json::{Value, json};
 
-use super::served::parse;
-use super::write::Write;
-use super::{DeleteOptions, Input, Pipeline, Target, WriteOptions, Written, decode};
+use super::served_object::parse;
+use super::write::PendingWrite;
+use super::{DeleteOptions, Input, Pipeline, Target, WriteOptions, WriteResult, decode};
 use crate::authentication::User;
 use crate::status::Status;
 
@@ -22,8 +22,8 @@ const MOST_UNCONFIRMED: usize = 2000;
 const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 
 /// What the deletion of an object costs beside itself: refuses it, or adds to the object and its transaction.
-pub(super) type Disrupt<'a> =
-    dyn Fn(&View, &mut Value, &mut Write) -> Result<(), Status> + Send + Sync + 'a;
+pub(super) type DisruptionCheck<'a> =
+    dyn Fn(&View, &mut Value, &mut PendingWrite) -> Result<(), Status> + Send + Sync + 'a;
 
 impl Pipeline {
     pub(super) async fn create_eviction(
@@ -32,7 +32,7 @@ impl Pipeline {
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         let mut decoded = decode::decode(target.kind(), input, options.field_validation)?;
         let named = object::name(&decoded.object);
         if !named.is_empty() && named != target.name {
@@ -45,13 +45,13 @@ impl Pipeline {
         delete.dry_run |= options.dry_run;
         let pod = Target { subresource: None, ..target.clone() };
         let now = self.now().time();
-        let disrupt = |view: &View, pod: &mut Value, write: &mut Write| {
+        let disrupt = |view: &View, pod: &mut Value, write: &mut PendingWrite| {
             blame(pod, &now);
             disrupt(view, pod, &now, write)
         };
         let deleted = self.delete_disrupting(user, &pod, &delete, Some(&disrupt)).await?;
         let object = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
-        Ok(Written { object, revision: deleted.revision, warnings: decoded.warnings })
+        Ok(WriteResult { object, revision: deleted.revision, warnings: decoded.warnings })
     }
 }
 
@@ -70,7 +70,7 @@ fn blame(pod: &mut Value, now: &str) {
 }
 
 /// What taking this pod down costs its budget.
-fn disrupt(view: &View, pod: &Value, now: &str, write: &mut Write) -> Result<(), Status> {
+fn disrupt(view: &View, pod: &Value, now: &str, write: &mut PendingWrite) -> Result<(), Status> {
     let phase = object::str_at(pod, &["status", "phase"]);
     let runs = phase == Some("Running") && object::deletion_timestamp(pod).is_none();
     if !runs {
@@ -118,7 +118,7 @@ fn spend(
     mut budget: Value,
     pod: &str,
     now: &str,
-    write: &mut Write,
+    write: &mut PendingWrite,
 ) -> Result<(), Status> {
     let name = object::name(&budget).to_owned();
     let count = |field| object::i64_at(&budget, &["status", field]).unwrap_or_default();

@@ -8,11 +8,11 @@ use podium_types::kind::resources;
 use podium_types::{Resource, namespace, object};
 use serde_json::Value;
 
-use super::{Pipeline, Served};
+use super::{Pipeline, ServedObject};
 
 impl Pipeline {
     /// The same, renewed when its node was heard last, if it is the Lease of a node that was.
-    pub(super) fn renewed(&self, resource: &Arc<Resource>, served: Served) -> Served {
+    pub(super) fn renewed(&self, resource: &Arc<Resource>, served: ServedObject) -> ServedObject {
         let Some(beats) =
             self.beats.as_ref().filter(|_| *resource.stored_as() == resources::LEASES)
         else {
@@ -26,6 +26,6 @@ impl Pipeline {
         if let Some(spec) = lease.get_mut("spec").and_then(Value::as_object_mut) {
             spec.insert("renewTime".to_owned(), format!("{heard:.6}").into());
         }
-        Served::made(Arc::clone(resource), lease)
+        ServedObject::made(Arc::clone(resource), lease)
     }
 }

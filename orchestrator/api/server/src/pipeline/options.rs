@@ -19,7 +19,7 @@ pub struct WriteOptions {
 
 /// How `resource_version` is meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Match {
+pub enum ResourceVersionMatch {
     /// As it was then.
     Exact,
     /// As it was then, or later.
@@ -47,7 +47,7 @@ pub struct ListOptions {
     /// Absent: the newest. 0: whatever this server has.
     pub resource_version: Option<u64>,
     /// How the version is meant; absent: not older than.
-    pub resource_version_match: Option<Match>,
+    pub resource_version_match: Option<ResourceVersionMatch>,
 }
 
 /// Options of watch.
@@ -60,7 +60,7 @@ pub struct WatchOptions {
     /// Events after this one. Absent or 0: first an event for each object that there is.
     pub resource_version: Option<u64>,
     /// Has to be `NotOlderThan` with `send_initial_events`, and absent without.
-    pub resource_version_match: Option<Match>,
+    pub resource_version_match: Option<ResourceVersionMatch>,
     /// First an event for each object, then (with bookmarks) one that says that these were all.
     pub send_initial_events: bool,
     /// Whether the client takes bookmarks.
@@ -76,7 +76,7 @@ impl WatchOptions {
             Err(Status::invalid_field(subject, field, "FieldValueForbidden", message))
         };
         match (self.send_initial_events, self.resource_version_match) {
-            (true, Some(Match::NotOlderThan)) | (false, None) => Ok(()),
+            (true, Some(ResourceVersionMatch::NotOlderThan)) | (false, None) => Ok(()),
             (true, _) => refuse(
                 "Forbidden: sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
             ),

@@ -11,17 +11,20 @@ use podium_types::selector::{FieldSelector, LabelSelector};
 use podium_types::{ObjectKey, Resource};
 use serde_json::Value;
 
-use super::continuation::Continuation;
-use super::{ListOptions, Match, Pipeline, ReadOptions, Served, Target, scale, served};
+use super::continue_token::ContinueToken;
+use super::{
+    ListOptions, Pipeline, ReadOptions, ResourceVersionMatch, ServedObject, Target, scale,
+    served_object,
+};
 use crate::authentication::User;
+use crate::crd_conversion::is_current;
 use crate::status::Status;
-use crate::versions::is_current;
 
 /// Some or all objects of a resource.
 #[derive(Debug, Clone)]
 pub struct Listing {
     /// In the order of namespace and name.
-    pub items: Vec<Served>,
+    pub items: Vec<ServedObject>,
     /// What the list is of.
     pub revision: u64,
     /// Where to go on; nothing if this was all.
@@ -81,7 +84,7 @@ impl Selection {
         if self.fields.exact("metadata.name").is_some_and(|wanted| Some(wanted) != name) {
             return false;
         }
-        let object = Served::record(Arc::clone(&self.resource), record.clone()).value();
+        let object = ServedObject::record(Arc::clone(&self.resource), record.clone()).value();
         self.labels.matches(&object) && (!fields || self.fields.matches(&object))
     }
 
@@ -113,7 +116,7 @@ impl Pipeline {
         user: &User,
         target: &Target<'_>,
         options: &ReadOptions,
-    ) -> Result<Served, Status> {
+    ) -> Result<ServedObject, Status> {
         self.authorize_target(user, "get", target).await?;
         check_verb(target, Verb::Get)?;
         let view = self.view_for(options.resource_version, None).await?;
@@ -123,17 +126,17 @@ impl Pipeline {
         let record = &self.current(&target.resource, record).await?;
         match target.action() {
             None | Some(Action::Part) => {
-                let served = Served::record(Arc::clone(&target.resource), record.clone());
+                let served = ServedObject::record(Arc::clone(&target.resource), record.clone());
                 Ok(self.renewed(&target.resource, served))
             }
             Some(Action::Scale) => {
-                let mut object = served::parse(record);
+                let mut object = served_object::parse(record);
                 podium_types::object::set_resource_version(
                     &mut object,
                     Some(record.mod_revision.0),
                 );
                 let scale = scale::shown(&target.resource.definition, &object)?;
-                Ok(Served::made(Arc::clone(&target.resource), scale))
+                Ok(ServedObject::made(Arc::clone(&target.resource), scale))
             }
             Some(_) => Err(Status::method_not_allowed(&target.names(), "get")),
         }
@@ -161,7 +164,7 @@ impl Pipeline {
         let view = self.view_or_last().await?;
         match view.get(&target.key()) {
             Some(record) => {
-                Ok(Served::record(Arc::clone(&target.resource), record.clone()).value())
+                Ok(ServedObject::record(Arc::clone(&target.resource), record.clone()).value())
             }
             None => Err(Status::not_found(&target.resource.names, target.name)),
         }
@@ -183,7 +186,7 @@ impl Pipeline {
             Selection::parse(&target.resource, &options.label_selector, &options.field_selector)?;
         let prefix = selection.prefix(target.namespace);
         let continuation = options.continue_token.as_deref().filter(|token| !token.is_empty());
-        let continuation = continuation.map(Continuation::parse).transpose()?;
+        let continuation = continuation.map(ContinueToken::parse).transpose()?;
         let view = self.view_of_list(options, continuation.as_ref()).await?;
         let after = continuation.map(|continuation| format!("{prefix}{}", continuation.after));
         let Page { mut records, continue_token, remaining } =
@@ -193,7 +196,8 @@ impl Pipeline {
             self.converter(resource)?.records(&mut records).await?;
             records.retain(|record| selection.matches(record));
         }
-        let serve = |record| self.renewed(resource, Served::record(Arc::clone(resource), record));
+        let serve =
+            |record| self.renewed(resource, ServedObject::record(Arc::clone(resource), record));
         let items = records.into_iter().map(serve).collect();
         Ok(Listing { items, revision: view.revision().0, continue_token, remaining })
     }
@@ -201,7 +205,7 @@ impl Pipeline {
     async fn view_of_list(
         &self,
         options: &ListOptions,
-        continuation: Option<&Continuation>,
+        continuation: Option<&ContinueToken>,
     ) -> Result<View, Status> {
         let Some(continuation) = continuation else {
             return self.view_for(options.resource_version, options.resource_version_match).await;
@@ -224,16 +228,18 @@ impl Pipeline {
     pub(super) async fn view_for(
         &self,
         version: Option<u64>,
-        meant: Option<Match>,
+        meant: Option<ResourceVersionMatch>,
     ) -> Result<View, Status> {
         match (version, meant) {
             (None, Some(_)) => Err(forbidden_match("unless resourceVersion is provided")),
-            (Some(0), Some(Match::Exact)) => {
+            (Some(0), Some(ResourceVersionMatch::Exact)) => {
                 Err(forbidden_match("\"Exact\" for resourceVersion \"0\""))
             }
             (None, None) => self.view().await,
-            (Some(version), Some(Match::Exact)) => self.view_of_revision(version).await,
-            (Some(version), Some(Match::NotOlderThan) | None) => {
+            (Some(version), Some(ResourceVersionMatch::Exact)) => {
+                self.view_of_revision(version).await
+            }
+            (Some(version), Some(ResourceVersionMatch::NotOlderThan) | None) => {
                 let local = self.store.local();
                 if local.revision() >= Revision(version) {
                     return Ok(local);
@@ -296,7 +302,7 @@ fn page(
     if let (Some(last), Some(_)) = (page.records.last(), meant.next()) {
         let after = last.key[prefix.len()..].to_owned();
         page.continue_token =
-            Some(Continuation { revision: Some(view.revision().0), after }.print());
+            Some(ContinueToken { revision: Some(view.revision().0), after }.print());
         page.remaining =
             selection.is_everything().then(|| (meant.count() as u64).saturating_add(1));
     }
@@ -304,14 +310,14 @@ fn page(
 }
 
 /// The revision of a page is forgotten: says so, with a token for those who would rather go on than begin again.
-fn expired_page(continuation: &Continuation) -> Status {
+fn expired_page(continuation: &ContinueToken) -> Status {
     let mut status = Status::expired(
         "The provided continue parameter is too old to display a consistent list result. You can start a new list \
          without the continue parameter, or use the continue token in this response to retrieve the remainder of the \
          results. Continuing with the provided token results in an inconsistent list - objects that were created, \
          modified, or deleted between the time the first chunk was returned and now may show up in the list.",
     );
-    let fresh = Continuation { revision: None, after: continuation.after.clone() };
+    let fresh = ContinueToken { revision: None, after: continuation.after.clone() };
     status.continue_token = Some(fresh.print());
     status
 }

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use podium_cel::expressions::Access;
-use podium_types::resource::{Definition, Plain, Question};
+use podium_cel::expressions::CelAuthorizer;
+use podium_types::resource::{DefaultRules, ResourceDefinition, ReviewKind};
 use podium_types::schema::{Decoded, Schema};
 use podium_types::{GroupResource, Kind, Resource, object};
 use serde_json::{Value, json};
 
-use super::{Input, Pipeline, Target, WriteOptions, Written, decode};
+use super::{Input, Pipeline, Target, WriteOptions, WriteResult, decode};
 use crate::authentication::{User, user_info};
 use crate::authorization::{Attributes, Decision, Subject};
-use crate::pipeline::admission_chain::Review;
+use crate::pipeline::admission_chain::AdmissionRequest;
 use crate::status::Status;
 
 impl Pipeline {
@@ -20,25 +20,25 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        question: Question,
+        question: ReviewKind,
         input: Input,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         let Decoded { mut object, warnings } =
             decode::decode(target.kind(), input, options.field_validation)?;
         let spec = object::at(&object, &["spec"]);
         let status = match question {
-            Question::Identity => json!({"userInfo": user_info(user)}),
-            Question::Usage | Question::Trouble => {
+            ReviewKind::Identity => json!({"userInfo": user_info(user)}),
+            ReviewKind::Usage | ReviewKind::Trouble => {
                 return Err(Status::method_not_allowed(&target.names(), "create"));
             }
-            Question::Token => self.review_token(spec).await?,
-            Question::Access => self.access(user, spec, target.kind()).await?,
-            Question::AccessOf => {
+            ReviewKind::Token => self.review_token(spec).await?,
+            ReviewKind::Access => self.access(user, spec, target.kind()).await?,
+            ReviewKind::AccessOf => {
                 let asked = subject_of(spec, target)?;
                 self.access(&asked, spec, target.kind()).await?
             }
-            Question::Rules => {
+            ReviewKind::Rules => {
                 let namespace = object::str_at(spec, &["namespace"]).unwrap_or_default();
                 if namespace.is_empty() {
                     return Err(Status::bad_request("no namespace on request"));
@@ -47,7 +47,7 @@ impl Pipeline {
             }
         };
         object::map_of(&mut object).insert("status".to_owned(), status);
-        Ok(Written { object, revision: 0, warnings })
+        Ok(WriteResult { object, revision: 0, warnings })
     }
 
     async fn access(&self, user: &User, spec: &Value, kind: &Kind) -> Result<Value, Status> {
@@ -98,11 +98,11 @@ impl Pipeline {
         let names =
             GroupResource { group: group.to_owned().into(), resource: name.to_owned().into() };
         let kind = Kind::new(group.to_owned(), "", "", Schema::custom(String::new(), Value::Null));
-        Resource::all_of(&Arc::new(Definition::of(names, kind, Plain))).remove(0)
+        Resource::all_of(&Arc::new(ResourceDefinition::of(names, kind, DefaultRules))).remove(0)
     }
 }
 
-impl Access for Review<'_> {
+impl CelAuthorizer for AdmissionRequest<'_> {
     fn review<'a>(&'a self, spec: &'a Value) -> BoxFuture<'a, Value> {
         Box::pin(async move {
             let groups = object::list_at(spec, &["groups"]).iter().filter_map(Value::as_str);

@@ -1,15 +1,15 @@
 //! The number of replicas of an object, as an object of its own. Built-in kinds have it in `spec.replicas`; custom ones say where.
 
-use podium_types::custom::{self, Scale};
+use podium_types::crd::{self, Scale};
 use podium_types::object;
-use podium_types::resource::Definition;
+use podium_types::resource::ResourceDefinition;
 use podium_types::selector::LabelSelector;
 use serde_json::{Value, json};
 
 use crate::status::Status;
 
 /// The Scale of a stored object with its resourceVersion.
-pub(crate) fn of(definition: &Definition, object: &Value) -> Value {
+pub(crate) fn of(definition: &ResourceDefinition, object: &Value) -> Value {
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         let value = object::at(object, &["metadata", field]);
@@ -33,7 +33,7 @@ pub(crate) fn of(definition: &Definition, object: &Value) -> Value {
 }
 
 /// The same for somebody who reads it: an object that does not say how many it wants has not asked for none.
-pub(super) fn shown(definition: &Definition, object: &Value) -> Result<Value, Status> {
+pub(super) fn shown(definition: &ResourceDefinition, object: &Value) -> Result<Value, Status> {
     match paths(definition).map(|paths| &paths.wanted_path) {
         Some(path) if Scale::read(object, path).is_null() => {
             Err(Status::internal(format!("the spec replicas field {path:?} does not exist")))
@@ -43,7 +43,7 @@ pub(super) fn shown(definition: &Definition, object: &Value) -> Result<Value, St
 }
 
 /// The object with the number of replicas of a Scale.
-pub(crate) fn put(definition: &Definition, stored: &Value, scale: &Value) -> Value {
+pub(crate) fn put(definition: &ResourceDefinition, stored: &Value, scale: &Value) -> Value {
     let mut object = stored.clone();
     let replicas = object::i64_at(scale, &["spec", "replicas"]).unwrap_or_default();
     ask(definition, &mut object, replicas.into());
@@ -51,7 +51,7 @@ pub(crate) fn put(definition: &Definition, stored: &Value, scale: &Value) -> Val
 }
 
 /// What somebody says of the object who applies a Scale.
-pub(super) fn said(definition: &Definition, scale: &Value) -> Value {
+pub(super) fn said(definition: &ResourceDefinition, scale: &Value) -> Value {
     let mut object = json!({"metadata": scale["metadata"], "spec": {}});
     if let Some(replicas) = object::i64_at(scale, &["spec", "replicas"]) {
         ask(definition, &mut object, replicas.into());
@@ -59,16 +59,16 @@ pub(super) fn said(definition: &Definition, scale: &Value) -> Value {
     object
 }
 
-fn ask(definition: &Definition, object: &mut Value, replicas: Value) {
+fn ask(definition: &ResourceDefinition, object: &mut Value, replicas: Value) {
     if let Some(paths) = paths(definition) {
         paths.ask(object, replicas);
-        custom::prune(definition, object);
+        crd::prune(definition, object);
     } else {
         object::child_mut(object::map_of(object), "spec").insert("replicas".to_owned(), replicas);
     }
 }
 
-fn paths(definition: &Definition) -> Option<&Scale> {
+fn paths(definition: &ResourceDefinition) -> Option<&Scale> {
     definition.custom.as_ref()?.scale.as_ref()
 }
 

@@ -5,7 +5,7 @@
 
 use podium_types::Resource;
 
-use crate::patch::brief;
+use crate::patch::compact_managers;
 
 /// The bytes with `"resourceVersion"` (if one is given) as the first field of the top-level `metadata`, and managers in full; `None`
 /// if there is no such object.
@@ -13,7 +13,7 @@ pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -
     let (mut out, metadata) = up_to_version(bytes, revision)?;
     let mut rest = metadata;
     if let Some(list) = behind(bytes, metadata, b"\"managedFields\":")
-        && bytes[list..].starts_with(brief::BEGINNING)
+        && bytes[list..].starts_with(compact_managers::BEGINNING)
     {
         let end = list + length(&bytes[list..])?;
         let created = behind(bytes, metadata, b"\"creationTimestamp\":\"").and_then(|start| {
@@ -21,7 +21,7 @@ pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -
         });
         let (kind, apart) = (&resource.kind, resource.definition.has_status());
         let created = created.unwrap_or_default();
-        let managers = brief::in_full(kind, apart, &bytes[list..end], bytes, created)?;
+        let managers = compact_managers::in_full(kind, apart, &bytes[list..end], bytes, created)?;
         out.extend_from_slice(&bytes[metadata..list]);
         out.extend_from_slice(managers.as_bytes());
         rest = end;

@@ -11,14 +11,18 @@ use podium_types::schema::Decoded;
 use podium_types::{GroupResource, ObjectKey, object, time, validation};
 use serde_json::{Value, json};
 
-use super::served::parse;
-use super::{Input, Pipeline, Target, WriteOptions, Written, allocation, decode};
-use crate::authentication::oidc::{Providers, SignInError};
+use super::served_object::parse;
+use super::{Input, Pipeline, Target, WriteOptions, WriteResult, allocation, decode};
+use crate::authentication::oidc::{OidcProviders, SignInError};
 use crate::authentication::service_account::{self, TokenError, account_name};
-use crate::authentication::tokens::{Bound, Claims, Keys, Named, POD_SECONDS, SECONDS_MAX};
+use crate::authentication::tokens::{
+    BoundObjects, Claims, Keys, ObjectRef, POD_SECONDS, SECONDS_MAX,
+};
 use crate::authentication::{User, user_info};
-use crate::pipeline::admission_chain::{Operation as Doing, Options, Review, Warnings};
-use crate::seams;
+use crate::host_traits;
+use crate::pipeline::admission_chain::{
+    AdmissionRequest, Operation as AdmissionOperation, Options, Warnings,
+};
 use crate::status::Status;
 
 /// The life of a token that nobody says, in seconds.
@@ -32,7 +36,7 @@ impl Pipeline {
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         let Decoded { object: mut request, mut warnings } =
             decode::decode(target.kind(), input, options.field_validation)?;
         let view = self.view_or_last().await?;
@@ -40,9 +44,9 @@ impl Pipeline {
             return Err(Status::not_found(&target.resource.names, target.name));
         };
         let said = Warnings::default();
-        let review = Review {
+        let review = AdmissionRequest {
             user,
-            operation: Doing::Create,
+            operation: AdmissionOperation::Create,
             resource: &target.resource,
             subresource: target.part_name(),
             namespace: target.namespace,
@@ -79,7 +83,7 @@ impl Pipeline {
         let end = end.saturating_add(SignedDuration::from_secs(seconds)).unwrap_or(end);
         let status = json!({"token": token, "expirationTimestamp": time::print_time(end)});
         object::map_of(&mut request).insert("status".to_owned(), status);
-        Ok(Written { object: request, revision: 0, warnings })
+        Ok(WriteResult { object: request, revision: 0, warnings })
     }
 
     /// Completes a request, and refuses one that contradicts its path or asks for what cannot be.
@@ -124,11 +128,11 @@ impl Pipeline {
             exp: now.saturating_add(seconds.min(SECONDS_MAX)),
             iat: now,
             iss: self.config.issuer.clone(),
-            jti: seams::uid(self.ids.random()),
-            bound: Bound {
+            jti: host_traits::uid(self.ids.random()),
+            bound: BoundObjects {
                 namespace: target.namespace.to_owned(),
                 serviceaccount,
-                ..Bound::default()
+                ..BoundObjects::default()
             },
             nbf: now,
             sub: account_name(target.namespace, target.name),
@@ -203,7 +207,7 @@ impl Pipeline {
     }
 
     /// The same on a server that takes tokens of identity providers.
-    pub(crate) fn with_providers(mut self, providers: Arc<Providers>) -> Self {
+    pub(crate) fn with_providers(mut self, providers: Arc<OidcProviders>) -> Self {
         self.providers = Some(providers);
         self
     }
@@ -238,8 +242,8 @@ fn audiences(claims: &Claims, wanted: &[String]) -> Result<Vec<String>, TokenErr
     Ok(both)
 }
 
-fn named(object: &Value) -> Named {
-    Named { name: object::name(object).to_owned(), uid: object::uid(object).to_owned() }
+fn named(object: &Value) -> ObjectRef {
+    ObjectRef { name: object::name(object).to_owned(), uid: object::uid(object).to_owned() }
 }
 
 /// Binds a token to the object that the request names.
@@ -247,7 +251,7 @@ fn bind(
     target: &Target<'_>,
     reference: &Value,
     view: &View,
-    bound: &mut Bound,
+    bound: &mut BoundObjects,
 ) -> Result<(), Status> {
     if reference.is_null() {
         return Ok(());
@@ -270,7 +274,7 @@ fn bind(
                 )));
             }
             if let Some(node) = object::str_at(&pod, &["spec", "nodeName"]) {
-                let absent = Named { name: node.to_owned(), uid: String::new() };
+                let absent = ObjectRef { name: node.to_owned(), uid: String::new() };
                 let node = get(&resources::NODES, "", node);
                 bound.node = Some(node.map_or(absent, |node| named(&node)));
             }

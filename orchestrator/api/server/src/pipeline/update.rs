@@ -10,24 +10,26 @@ use podium_types::{Kind, object, schema, strategy, validation};
 use serde_json::Value;
 
 use super::create::{check_namespace, other_name};
-use super::managed::Owners;
+use super::managed_fields::Owners;
 use super::read::check_verb;
-use super::room::{self, Growth};
-use super::served::parse;
+use super::served_object::parse;
+use super::store_capacity::{self, Growth};
 use super::version_skew::Skew;
-use super::write::Write;
+use super::write::PendingWrite;
 use super::{
-    FieldValidation, Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, Written, allocation,
-    charge, custom, decode, delete, managed, scale,
+    FieldValidation, Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, WriteResult, allocation,
+    custom_resources, decode, delete, managed_fields, resource_quota, scale,
 };
 use crate::authentication::User;
-use crate::bugs::Bug;
 use crate::patch::{Managers, Patch, PatchError};
-use crate::pipeline::admission_chain::{Operation as Doing, Options, Review, Warnings};
+use crate::pipeline::admission_chain::{
+    AdmissionRequest, Operation as AdmissionOperation, Options, Warnings,
+};
+use crate::planted_bugs::Bug;
 use crate::status::Status;
 
 /// What an object shall become.
-pub(super) struct Wanted {
+pub(super) struct UpdatedObject {
     /// In its served form; with `managers` in its stored one.
     pub(super) object: Value,
     pub(super) warnings: Vec<String>,
@@ -36,7 +38,8 @@ pub(super) struct Wanted {
 }
 
 /// Makes it of the object as it is stored, and as the client sees it.
-pub(super) type Wish<'a> = dyn Fn(&Value, &Value) -> Result<Wanted, Status> + Send + Sync + 'a;
+pub(super) type UpdateFn<'a> =
+    dyn Fn(&Value, &Value) -> Result<UpdatedObject, Status> + Send + Sync + 'a;
 
 /// Returns the requested object before decoding, given the present one.
 pub(super) type Undecoded<'a> = dyn Fn(&Value) -> Option<Value> + Send + Sync + 'a;
@@ -52,19 +55,19 @@ impl Pipeline {
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         self.authorize_target(user, "update", target).await?;
         check_verb(target, Verb::Update)?;
         let read = || decode::decode(target.kind(), input.clone(), options.field_validation);
         // Few writes take a second attempt. They read the body again, so that the others need no copy of the object.
         let first = Mutex::new(Some(read()?));
-        let wanted = |_: &Value, _: &Value| -> Result<Wanted, Status> {
+        let wanted = |_: &Value, _: &Value| -> Result<UpdatedObject, Status> {
             let unused = first.lock().unwrap_or_else(PoisonError::into_inner).take();
             let decoded = match unused {
                 Some(decoded) => decoded,
                 None => read()?,
             };
-            Ok(Wanted { object: decoded.object, warnings: decoded.warnings, managers: None })
+            Ok(UpdatedObject { object: decoded.object, warnings: decoded.warnings, managers: None })
         };
         let undecoded = |_: &Value| match &input {
             Input::Json(bytes) => serde_json::from_slice(bytes).ok(),
@@ -83,7 +86,7 @@ impl Pipeline {
         target: &Target<'_>,
         patch: &Patch,
         options: &WriteOptions,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         self.authorize_target(user, "patch", target).await?;
         check_verb(target, Verb::Patch)?;
         let kind = target.kind();
@@ -93,7 +96,7 @@ impl Pipeline {
                 return apply_patch(kind, present, patch, validation);
             }
             let mut present = present.clone();
-            managed::tell(&target.resource.definition, stored, &mut present);
+            managed_fields::tell(&target.resource.definition, stored, &mut present);
             apply_patch(kind, &present, patch, validation)
         };
         let undecoded = |present: &Value| patch.apply(kind, present).ok();
@@ -106,9 +109,9 @@ impl Pipeline {
         user: &User,
         target: &Target<'_>,
         options: &WriteOptions,
-        wanted: &Wish<'_>,
+        wanted: &UpdateFn<'_>,
         undecoded: &Undecoded<'_>,
-    ) -> Result<Written, Status> {
+    ) -> Result<WriteResult, Status> {
         for _ in 0..MOST_ATTEMPTS {
             let view = self.view().await?;
             let Some(record) = view.get(&target.key()).cloned() else {
@@ -129,7 +132,7 @@ impl Pipeline {
                 self.draft(user, target, wanted, &stored, &view, options).await?;
             warnings.extend(said);
             if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
-                charge::keep_status(&mut draft, &stored, part_of(target) == Some("status"));
+                resource_quota::keep_status(&mut draft, &stored, part_of(target) == Some("status"));
             }
             let answer = |pipeline: &Self, draft: Value, revision: u64| {
                 let mut written = pipeline.written(target, draft, Some(revision), warnings.clone());
@@ -138,15 +141,16 @@ impl Pipeline {
                 }
                 written
             };
-            let mut write = Write::default();
+            let mut write = PendingWrite::default();
             let encoded = self.encode(user, target, (&view, &draft), &mut write).await?;
             if encoded.as_slice() == &record.value[..] {
                 return Ok(answer(self, draft, record.mod_revision.0));
             }
-            let growth = Growth::By(managed::growth(&encoded, &record.value, &draft, &stored));
+            let growth =
+                Growth::By(managed_fields::growth(&encoded, &record.value, &draft, &stored));
             self.write(target, (&draft, encoded), (&stored, &record), &view, &mut write);
             let (quota, stored_as) = (self.store_quota(), target.resource.stored_as());
-            write.end_at(room::limit(quota, user, stored_as, growth));
+            write.end_at(store_capacity::limit(quota, user, stored_as, growth));
             let stays = !delete::is_finished(&target.resource, &draft);
             let change = (Some(&stored), stays.then_some(&draft));
             self.charge(target, &view, change, &mut write).await?;
@@ -207,7 +211,7 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        wanted: Wanted,
+        wanted: UpdatedObject,
         stored: &Value,
         view: &View,
         options: &WriteOptions,
@@ -221,16 +225,16 @@ impl Pipeline {
             object::set_metadata(&mut object, field, (!value.is_null()).then(|| value.clone()));
         }
         object::set_metadata(&mut object, "selfLink", None);
-        let sent = managed::take(&mut object);
+        let sent = managed_fields::take(&mut object);
         strategy::prepare_update(&resource.definition, &mut object, stored, part);
         self.authorize_signer(user, target, Some(stored), &object).await?;
         let mut owners = match wanted.managers {
             Some(managers) => Owners::Known(managers),
             None => self.owners_of_change(user, target, options, sent, (stored, &object)),
         };
-        let review = Review {
+        let review = AdmissionRequest {
             user,
-            operation: Doing::Update,
+            operation: AdmissionOperation::Update,
             resource,
             subresource: target.part_name(),
             namespace: target.namespace,
@@ -250,7 +254,7 @@ impl Pipeline {
             owners = owners.of_mutated(user, &resource.definition, stored);
         }
         self.establish(target, &mut object);
-        custom::check_end(target, view, &object)?;
+        custom_resources::check_end(target, view, &object)?;
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
         let causes = match part {
             Some(part) => validation::update_part(&resource.definition, part, &object, stored),
@@ -272,7 +276,7 @@ impl Pipeline {
         (draft, encoded): (&Value, Vec<u8>),
         (stored, record): (&Value, &Arc<Record>),
         view: &View,
-        write: &mut Write,
+        write: &mut PendingWrite,
     ) {
         let stored_as = target.resource.stored_as();
         let key = record.key.clone();
@@ -338,7 +342,7 @@ fn apply_patch(
     present: &Value,
     patch: &Patch,
     validation: FieldValidation,
-) -> Result<Wanted, Status> {
+) -> Result<UpdatedObject, Status> {
     // Strict validation must not blame the client for fields that a newer release has stored.
     let is_strict = validation == FieldValidation::Strict;
     let pruned = (is_strict && schema::UnknownFields::of(&kind.schema).occur_in(present))
@@ -354,5 +358,5 @@ fn apply_patch(
         let message = format!("Invalid value: {:?}: {error}", patch.to_string());
         Status::invalid_field(" \"\"", "patch", "FieldValueInvalid", &message)
     })?;
-    Ok(Wanted { object: decoded.object, warnings: decoded.warnings, managers: None })
+    Ok(UpdatedObject { object: decoded.object, warnings: decoded.warnings, managers: None })
 }

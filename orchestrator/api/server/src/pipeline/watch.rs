@@ -1,6 +1,6 @@
 //! watch: what there is, then what happens, without a gap.
 
-mod custom;
+mod custom_resources;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,11 +12,11 @@ use podium_types::resource::Verb;
 use serde_json::json;
 
 use super::read::{Selection, check_verb};
-use super::{Pipeline, Served, Target, WatchOptions};
+use super::{Pipeline, ServedObject, Target, WatchOptions};
 use crate::authentication::User;
 use crate::status::Status;
 
-use custom::Following;
+use custom_resources::CustomResourceWatch;
 
 /// The annotation of the bookmark behind the initial events.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
@@ -53,14 +53,14 @@ pub struct WatchEvent {
     /// What happened.
     pub kind: WatchKind,
     /// To which object; its resourceVersion is that of the event.
-    pub object: Served,
+    pub object: ServedObject,
 }
 
 /// The events of one watch, in order. Dropping it ends the watch.
 pub struct Watcher {
     changes: Changes,
     /// Of custom objects.
-    following: Option<Box<Following>>,
+    following: Option<Box<CustomResourceWatch>>,
     is_over: bool,
 }
 
@@ -115,8 +115,9 @@ impl Pipeline {
             Err(error) => return Err(Status::from_store(&error)),
         };
         let custom = target.resource.definition.custom.as_ref();
-        let following =
-            custom.map(|_| Following::begin(self, &selection).map(Box::new)).transpose()?;
+        let following = custom
+            .map(|_| CustomResourceWatch::begin(self, &selection).map(Box::new))
+            .transpose()?;
         let changes = Changes { selection, initial, announce, start, watch };
         Ok(Watcher { changes, following, is_over: false })
     }
@@ -177,7 +178,10 @@ impl Watcher {
         let object = json!({
             "kind": resource.kind.name, "apiVersion": resource.kind.api_version(), "metadata": metadata,
         });
-        WatchEvent { kind: WatchKind::Bookmark, object: Served::made(Arc::clone(resource), object) }
+        WatchEvent {
+            kind: WatchKind::Bookmark,
+            object: ServedObject::made(Arc::clone(resource), object),
+        }
     }
 }
 
@@ -238,6 +242,9 @@ impl Change {
             (Some(_), Some(after)) => (WatchKind::Modified, after),
             (Some(before), None) => (WatchKind::Deleted, before),
         };
-        Some(WatchEvent { kind, object: Served::at(Arc::clone(resource), record, self.revision) })
+        Some(WatchEvent {
+            kind,
+            object: ServedObject::at(Arc::clone(resource), record, self.revision),
+        })
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use podium_store::{Guard, Operation, Record, TRANSACTION_LIMIT_BYTES};
 
-use super::charge::Turn;
+use super::resource_quota::QuotaGuard;
 use crate::pipeline::admission_chain::Warnings;
 
 /// A store takes twice as many operations; but what is written first shall not wait for long.
@@ -15,11 +15,11 @@ const FULL_BYTES: usize = TRANSACTION_LIMIT_BYTES / 2;
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Write {
+pub(super) struct PendingWrite {
     pub(super) guards: Vec<Guard>,
     pub(super) operations: Vec<Operation>,
     /// Kept until it is committed.
-    pub(super) turn: Turn,
+    pub(super) turn: QuotaGuard,
     /// The most bytes that the store may hold behind it.
     pub(super) limit: Option<u64>,
     /// What the client is to hear about it.
@@ -27,7 +27,7 @@ pub(super) struct Write {
     bytes: usize,
 }
 
-impl Write {
+impl PendingWrite {
     /// Refuses it if this does not hold any more.
     pub(super) fn guard(&mut self, guard: Guard) {
         if !self.guards.contains(&guard) {

@@ -34,7 +34,7 @@ fn range(name: &str, cidr: &str) -> Value {
 #[test]
 fn every_address_of_a_service_has_its_ip_address() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let first = world.get(&address_key("10.96.0.1")).await.expect("that of kubernetes");
         let parent = json!({"resource": "services", "namespace": "default", "name": "kubernetes"});
         assert_eq!(first["spec"]["parentRef"], parent);
@@ -58,7 +58,7 @@ fn every_address_of_a_service_has_its_ip_address() {
 #[test]
 fn an_address_is_kept_by_whoever_has_it_and_nobody_else() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let create = async |address: &str, resource: &str, name: &str| {
             world.create(resources::IP_ADDRESSES, held(address, resource, name)).await
         };
@@ -83,7 +83,7 @@ fn a_range_that_is_added_gives_addresses_until_it_is_deleted() {
     block_on(async {
         let config =
             Config { service_cidr: "10.96.0.0/29".parse().expect("a range"), ..Config::default() };
-        let world = World::with(config).await;
+        let world = Fixture::with(config).await;
         let default = world.get(&range_key("kubernetes")).await.expect("the config's");
         assert_eq!(default["spec"]["cidrs"], json!(["10.96.0.0/29"]));
         let address = async |name: &str| {
@@ -132,7 +132,7 @@ fn ranges_are_checked() {
             cidr: "10.244.0.0/16".parse().expect("a range"),
             node_prefix: 24,
         };
-        let world = World::with(Config { pods: Some(pods), ..Config::default() }).await;
+        let world = Fixture::with(Config { pods: Some(pods), ..Config::default() }).await;
         let refused = async |cidr: &str| {
             told_of(world.create(resources::SERVICE_CIDRS, range("r", cidr)).await).2
         };
@@ -159,7 +159,7 @@ fn ranges_are_checked() {
 #[test]
 fn addresses_of_an_earlier_version_stay_given() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world.create(resources::SERVICES, at("a", "10.96.0.77")).await.expect("created");
         let unknown =
             [address_key("10.96.0.77"), address_key("10.96.0.1"), range_key("kubernetes")];
@@ -183,7 +183,7 @@ fn ipv6(name: &str, services: &str, pods: &str) -> Value {
     range
 }
 
-async fn add_ipv6(world: &World) {
+async fn add_ipv6(world: &Fixture) {
     let range = ipv6("ipv6", "fd00:96::/112", "fd00:244::/64");
     world.create(resources::SERVICE_CIDRS, range).await.expect("made");
 }
@@ -211,7 +211,7 @@ fn families(service: &Value) -> String {
 #[test]
 fn a_cluster_gets_ipv6_once_and_for_good() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let refused = async |range| told_of(world.create(resources::SERVICE_CIDRS, range).await).2;
         for (pods, why) in [
             ("fd00:96::/64", "overlaps the pods' addresses fd00:96::/64"),
@@ -235,7 +235,7 @@ fn a_cluster_gets_ipv6_once_and_for_good() {
 #[test]
 fn services_get_the_families_that_they_ask_for_and_the_cluster_has() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let make = async |name: &str, spec: &Value| {
             world.create(resources::SERVICES, with(name, spec)).await.map(|made| made.object)
         };
@@ -277,7 +277,7 @@ fn services_get_the_families_that_they_ask_for_and_the_cluster_has() {
 #[test]
 fn the_second_family_of_a_service_comes_and_goes_by_its_policy_and_the_first_stays() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         add_ipv6(&world).await;
         world.create(resources::SERVICES, at("a", "10.96.0.77")).await.expect("made");
         let change = async |spec: Value| {

@@ -1,6 +1,6 @@
 //! Policies that refuse and change, run by real children.
 
-use podium_api::pipeline::Written;
+use podium_api::pipeline::WriteResult;
 use podium_types::GroupResource;
 
 use super::*;
@@ -39,7 +39,7 @@ fn patches(resource: &str, expression: &str) -> Value {
 }
 
 /// Makes a policy and a binding of one name; a validating one denies, unless `binding` says otherwise.
-async fn bind(world: &World, name: &str, policy: &Value, binding: &Value) {
+async fn bind(world: &Fixture, name: &str, policy: &Value, binding: &Value) {
     let (policies, bindings, spec) = if policy["mutations"].is_null() {
         (POLICIES, BINDINGS, json!({"policyName": name, "validationActions": ["Deny"]}))
     } else {
@@ -49,19 +49,19 @@ async fn bind(world: &World, name: &str, policy: &Value, binding: &Value) {
     world.create(bindings, named(name, &with(spec, binding))).await.expect("a binding");
 }
 
-async fn bound(policy: &Value, binding: &Value) -> World {
-    let world = World::new().await;
+async fn bound(policy: &Value, binding: &Value) -> Fixture {
+    let world = Fixture::new().await;
     bind(&world, "p", policy, binding).await;
     world
 }
 
-async fn deploy(world: &World, name: &str, replicas: u32) -> Result<Written, Status> {
+async fn deploy(world: &Fixture, name: &str, replicas: u32) -> Result<WriteResult, Status> {
     let wanted = with(deployment(name), &json!({"spec": {"replicas": replicas}}));
     world.create(resources::DEPLOYMENTS, wanted).await
 }
 
 /// What a policy has said; nothing if the write was made.
-fn why(outcome: Result<Written, Status>) -> String {
+fn why(outcome: Result<WriteResult, Status>) -> String {
     let Err(refusal) = outcome else { return String::new() };
     refusal.message.split_once("denied request: ").expect(&refusal.message).1.to_owned()
 }
@@ -186,7 +186,7 @@ async fn what_fails_or_never_ends_is_for_the_failure_policy_and_the_next_write_w
 }
 
 /// Lets somebody do just this.
-async fn allow(world: &World, user: &str, rules: Value) -> User {
+async fn allow(world: &Fixture, user: &str, rules: Value) -> User {
     let role = json!({"metadata": {"name": user}, "rules": rules});
     world.create(resources::CLUSTER_ROLES, role).await.expect("a role");
     let group = "rbac.authorization.k8s.io";
@@ -199,11 +199,11 @@ async fn allow(world: &World, user: &str, rules: Value) -> User {
 }
 
 async fn create_as(
-    world: &World,
+    world: &Fixture,
     user: &User,
     resource: GroupResource,
     object: Value,
-) -> Result<Written, Status> {
+) -> Result<WriteResult, Status> {
     let namespace = object::namespace(&object).to_owned();
     let target = world.all(&resource, &namespace);
     world.pipeline.create(user, &target, object.into(), &WriteOptions::default()).await
@@ -233,7 +233,7 @@ async fn a_policy_may_ask_the_authorizer() {
 
 #[tokio::test]
 async fn nobody_names_parameters_that_they_may_not_read() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let rules = json!([
         {"apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"], "verbs": ["*"]},
         {"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get"]},
@@ -259,7 +259,7 @@ async fn nobody_names_parameters_that_they_may_not_read() {
 
 #[tokio::test]
 async fn what_is_wrong_with_a_policy_or_a_binding_is_named_when_it_is_written() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let valid = |more: Value| with(must("pods", "true"), &more);
     let binding =
         |more: Value| with(json!({"policyName": "p", "validationActions": ["Deny"]}), &more);

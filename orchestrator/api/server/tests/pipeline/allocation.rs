@@ -12,7 +12,7 @@ fn no_address_is_given_twice() {
     block_on(async {
         let config =
             Config { service_cidr: "10.96.0.0/27".parse().expect("a range"), ..Config::default() };
-        let world = World::with(config).await;
+        let world = Fixture::with(config).await;
         // 30 addresses, of which `kubernetes` has one and another is reserved.
         let names: Vec<String> = (0..40).map(|number| format!("s{number}")).collect();
         let all =
@@ -45,7 +45,7 @@ fn no_address_is_given_twice() {
 #[test]
 fn addresses_follow_the_type_of_a_service() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let mut first = service("a");
         first["spec"]["clusterIP"] = json!("10.96.0.77");
         world.create(resources::SERVICES, first).await.expect("created");
@@ -67,7 +67,7 @@ fn addresses_follow_the_type_of_a_service() {
 #[test]
 fn no_port_of_the_nodes_is_given_twice() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let on_nodes = |name: &str, port: Option<u16>| {
             let mut service = service(name);
             service["spec"]["type"] = json!("NodePort");
@@ -112,7 +112,7 @@ fn no_port_of_the_nodes_is_given_twice() {
 #[test]
 fn a_batch_of_pods_is_bound_in_one_transaction() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let mut pods = Vec::new();
         for name in ["a", "b", "c"] {
             let made = world.create(resources::PODS, pod(name)).await.expect("created");
@@ -137,7 +137,7 @@ fn a_batch_of_pods_is_bound_in_one_transaction() {
 #[test]
 fn events_are_one_thing_in_two_groups() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let event = json!({
             "metadata": {"name": "e", "namespace": "default"}, "eventTime": "2026-11-21T10:00:00.123456Z",
             "regarding": {"kind": "Pod", "name": "p", "namespace": "default"}, "reason": "Started", "action": "Starting",
@@ -166,9 +166,9 @@ fn events_are_one_thing_in_two_groups() {
 }
 
 /// Somebody who heard `n1` only.
-struct HeardOne;
+struct FakeHeartbeats;
 
-impl podium_api::seams::Beats for HeardOne {
+impl podium_api::host_traits::HeartbeatSource for FakeHeartbeats {
     fn last(&self, node: &str) -> Option<jiff::Timestamp> {
         (node == "n1").then(|| "2026-11-21T10:00:07.25Z".parse().expect("a time"))
     }
@@ -177,8 +177,8 @@ impl podium_api::seams::Beats for HeardOne {
 #[test]
 fn lease_of_a_node_is_renewed_by_reading_it() {
     block_on(async {
-        let mut world = World::new().await;
-        world.pipeline = world.pipeline.with_beats(std::sync::Arc::new(HeardOne));
+        let mut world = Fixture::new().await;
+        world.pipeline = world.pipeline.with_beats(std::sync::Arc::new(FakeHeartbeats));
         let stored = "2026-11-21T10:00:00.000000Z";
         let lease = |namespace: &str, name: &str| {
             json!({"metadata": {"name": name, "namespace": namespace},
@@ -210,7 +210,7 @@ fn lease_of_a_node_is_renewed_by_reading_it() {
 #[test]
 fn first_objects_are_made_once() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let before = world.store.local().revision();
         let servers = [[10, 0, 2, 15].into()];
         podium_api::bootstrap::ensure(&world.pipeline, &servers, 6443)
@@ -233,7 +233,7 @@ fn first_objects_are_made_once() {
 #[test]
 fn pods_get_an_account_and_a_priority() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let made = world.create(resources::PODS, pod("p")).await.expect("created").object;
         assert_eq!(made["spec"]["serviceAccountName"], "default");
         assert_eq!(
@@ -273,7 +273,7 @@ proptest! {
     #[test]
     fn conditional_updates_lose_nothing(writes in prop::collection::vec(write(), 1..30)) {
         block_on(async {
-            let world = World::new().await;
+            let world = Fixture::new().await;
             let key = |object: usize| config_key(&format!("c{object}"));
             let mut counts = [0_u32; 3];
             for object in 0..3 {
@@ -314,7 +314,7 @@ proptest! {
     #[test]
     fn pages_add_up_to_the_list(names in prop::collection::btree_set("[a-z][a-z0-9]{0,6}", 0..24), limit in 1..9_usize) {
         block_on(async {
-            let world = World::new().await;
+            let world = Fixture::new().await;
             for name in &names {
                 world.create(resources::CONFIG_MAPS, config_map(name)).await.expect("created");
             }

@@ -1,7 +1,7 @@
 //! Who owns what of objects, and applying them.
 
 use podium_api::patch::managers_of;
-use podium_api::pipeline::Written;
+use podium_api::pipeline::WriteResult;
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn by(manager: &str) -> WriteOptions {
     WriteOptions { manager: manager.to_owned(), ..WriteOptions::default() }
 }
 
-impl World {
+impl Fixture {
     async fn apply(
         &self,
         manager: &str,
@@ -18,7 +18,7 @@ impl World {
         part: &str,
         said: Value,
         force: bool,
-    ) -> Result<(Written, bool), Status> {
+    ) -> Result<(WriteResult, bool), Status> {
         let mut target = self.pipeline.target(key)?;
         if !part.is_empty() {
             target = target.part(part)?;
@@ -26,7 +26,13 @@ impl World {
         self.pipeline.apply(&self.admin, &target, said.into(), force, &by(manager)).await
     }
 
-    async fn patch_by(&self, manager: &str, key: &ObjectKey, part: &str, patch: Patch) -> Written {
+    async fn patch_by(
+        &self,
+        manager: &str,
+        key: &ObjectKey,
+        part: &str,
+        patch: Patch,
+    ) -> WriteResult {
         let mut target = self.pipeline.target(key).expect("served");
         if !part.is_empty() {
             target = target.part(part).expect("a part");
@@ -48,7 +54,7 @@ impl World {
         let text = |entry: &Value, field: &str| entry[field].as_str().unwrap_or("-").to_owned();
         let told = entries.iter().map(|entry| {
             let fields =
-                podium_api::patch::Fields::from_json(&entry["fieldsV1"]).expect("FieldsV1");
+                podium_api::patch::FieldSet::from_json(&entry["fieldsV1"]).expect("FieldsV1");
             let names = ["manager", "operation", "subresource"].map(|field| text(entry, field));
             format!("{}: {}", names.join(" "), fields.paths().join(" "))
         });
@@ -67,7 +73,7 @@ fn data(data: Value) -> Value {
 #[test]
 fn who_writes_a_field_owns_it_whatever_the_way() {
     block_on(async {
-        let (world, key) = (World::new().await, config_key("c"));
+        let (world, key) = (Fixture::new().await, config_key("c"));
         let target = world.pipeline.collection(&resources::CONFIG_MAPS, "default").expect("served");
         let one = by("one");
         let made = world.pipeline.create(&world.admin, &target, config_map("c").into(), &one);
@@ -110,7 +116,7 @@ fn who_writes_a_field_owns_it_whatever_the_way() {
 #[test]
 fn parts_of_an_object_have_owners_of_their_own() {
     block_on(async {
-        let (world, key) = (World::new().await, deployment_key());
+        let (world, key) = (Fixture::new().await, deployment_key());
         let target = world.pipeline.collection(&resources::DEPLOYMENTS, "default").expect("served");
         let mut asked = deployment("d");
         asked["status"] = json!({"replicas": 3});
@@ -167,7 +173,7 @@ fn parts_of_an_object_have_owners_of_their_own() {
 #[test]
 fn what_is_applied_is_made_shared_taken_and_removed() {
     block_on(async {
-        let (world, key) = (World::new().await, config_key("c"));
+        let (world, key) = (Fixture::new().await, config_key("c"));
         let (_, is_new) = world
             .apply("m1", &key, "", data(json!({"k": "1", "l": "1"})), false)
             .await
@@ -218,7 +224,7 @@ fn what_is_applied_is_made_shared_taken_and_removed() {
 #[test]
 fn what_cannot_be_applied_is_refused() {
     block_on(async {
-        let (world, key) = (World::new().await, config_key("c"));
+        let (world, key) = (Fixture::new().await, config_key("c"));
         for (change, code, why) in [
             (
                 json!({"dta": {}}),
@@ -257,7 +263,7 @@ fn kubectl_moves_an_object_from_one_way_of_applying_to_the_other() {
     const LAST: &str = "kubectl.kubernetes.io/last-applied-configuration";
     const CLIENT: &str = "kubectl-client-side-apply";
     block_on(async {
-        let (world, key) = (World::new().await, config_key("c"));
+        let (world, key) = (Fixture::new().await, config_key("c"));
         let mut object = config_map("c");
         object["metadata"]["annotations"] = json!({LAST: data(json!({"a": "1"})).to_string()});
         let target = world.pipeline.collection(&resources::CONFIG_MAPS, "default").expect("served");
@@ -296,7 +302,7 @@ fn kubectl_moves_an_object_from_one_way_of_applying_to_the_other() {
 #[test]
 fn managers_can_be_taken_away() {
     block_on(async {
-        let (world, key) = (World::new().await, config_key("c"));
+        let (world, key) = (Fixture::new().await, config_key("c"));
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
         let nobody = Patch::merge(json!({"metadata": {"managedFields": [{}]}})).expect("a patch");
         world.patch_by("m", &key, "", nobody).await;
@@ -315,7 +321,7 @@ fn managers_can_be_taken_away() {
 #[test]
 fn what_the_cluster_writes_is_noted_in_brief_and_told_in_full() {
     block_on(async {
-        let (world, key) = (World::new().await, pod_key("p"));
+        let (world, key) = (Fixture::new().await, pod_key("p"));
         let target = world.pipeline.collection(&resources::PODS, "default").expect("served");
         let controller = User::system("controller:replicaset");
         let made = world.pipeline.create_all(&controller, &target, &[pod("p")]).await;

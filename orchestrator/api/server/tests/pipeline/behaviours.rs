@@ -9,7 +9,7 @@ fn since(revision: u64) -> WatchOptions {
 #[test]
 fn a_watch_begins_where_it_is_told_and_all_hear_the_same() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let first = world.create(resources::CONFIG_MAPS, config_map("a")).await.expect("created");
         let data = |value: &str| json!({"data": {"a": value}});
         let second = world.merge(&config_key("a"), "", data("2")).await.expect("changed");
@@ -39,7 +39,7 @@ fn a_watch_begins_where_it_is_told_and_all_hear_the_same() {
 #[test]
 fn a_finalizer_keeps_a_namespace() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let key = ObjectKey::of_namespace("n");
         world
             .create(resources::NAMESPACES, json!({"metadata": {"name": "n"}}))
@@ -67,7 +67,7 @@ fn a_finalizer_keeps_a_namespace() {
 #[test]
 fn a_pods_generation_counts_what_is_asked_of_it() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let made = world.create(resources::PODS, pod("p")).await.expect("created").object;
         let pods = [(pod_key("p"), object::uid(&made).to_owned())];
         world.pipeline.bind(&world.admin, "n1", &pods).await.expect("decided")[0]
@@ -97,7 +97,7 @@ fn a_pods_generation_counts_what_is_asked_of_it() {
 #[test]
 fn a_class_keeps_its_value() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let class = json!({"metadata": {"name": "c"}, "value": 7});
         world.create(resources::PRIORITY_CLASSES, class).await.expect("created");
         let key = ObjectKey::new(resources::PRIORITY_CLASSES, "", "c");
@@ -111,7 +111,7 @@ fn a_class_keeps_its_value() {
 #[test]
 fn a_quotas_status_says_its_limits_again_whoever_writes_others() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let quota = json!({"metadata": {"name": "q", "namespace": "default"}, "spec": {"hard": {"pods": "5"}}});
         world.create(resources::RESOURCE_QUOTAS, quota).await.expect("created");
         let key = ObjectKey::new(resources::RESOURCE_QUOTAS, "default", "q");
@@ -127,7 +127,7 @@ fn a_quotas_status_says_its_limits_again_whoever_writes_others() {
 #[test]
 fn data_without_a_name_is_refused() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         for (resource, value) in [(resources::CONFIG_MAPS, "v"), (resources::SECRETS, "dg==")] {
             let object =
                 json!({"metadata": {"name": "c", "namespace": "default"}, "data": {"": value}});
@@ -139,7 +139,7 @@ fn data_without_a_name_is_refused() {
 #[test]
 fn a_pod_gets_what_its_runtime_class_says_and_needs_one_that_nodes_have() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let scheduling = json!({"nodeSelector": {"a": "b"}, "tolerations": [{"key": "k", "operator": "Exists"}]});
         let overhead = json!({"podFixed": {"cpu": "10m"}});
         for class in [

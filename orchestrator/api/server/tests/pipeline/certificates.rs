@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use podium_api::authorization::{Attributes, Authorizer, Decision, Subject};
-use podium_api::share::{Detail, Feeds, Piece};
+use podium_api::node_watch::{BatchPart, NodeDetail, NodeWatches};
 use podium_store::View;
 use podium_types::kinds::certificates::pem;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
@@ -34,7 +34,7 @@ impl Authorizer for OneDomain {
 #[test]
 fn only_who_may_speak_for_a_signer_decides_on_its_requests() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         for (name, signer) in [("ours", "example.com/a"), ("theirs", "example.org/a")] {
             let spec = json!({"request": REQUEST, "signerName": signer, "usages": ["client auth"]});
             let request = json!({"metadata": {"name": name}, "spec": spec});
@@ -83,7 +83,7 @@ fn bundle(name: &str, signer: &str, anchors: &str) -> Value {
 #[test]
 fn a_bundle_holds_certificates_of_authorities_and_nothing_else() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let good = bundle("roots", "", &format!("ours\n{}theirs\n{}", anchor(), anchor()));
         world.create(resources::CLUSTER_TRUST_BUNDLES, good).await.expect("taken");
         let key = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", "roots");
@@ -107,7 +107,7 @@ fn a_bundle_holds_certificates_of_authorities_and_nothing_else() {
 #[test]
 fn only_who_may_attest_for_a_signer_writes_its_bundles() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let pipeline = world.pipeline.clone().with_authorizer(Arc::new(OneDomain));
         let (bob, options) = (User::authenticated("bob", []), WriteOptions::default());
         let all = world.all(&resources::CLUSTER_TRUST_BUNDLES, "");
@@ -138,7 +138,7 @@ fn only_who_may_attest_for_a_signer_writes_its_bundles() {
 #[test]
 fn bundles_are_read_by_service_accounts_and_nodes() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         for (name, signer) in [("plain", ""), ("example.com:a:1", "example.com/a")] {
             let bundle = bundle(name, signer, &anchor());
             world.create(resources::CLUSTER_TRUST_BUNDLES, bundle).await.expect("taken");
@@ -159,11 +159,11 @@ fn bundles_are_read_by_service_accounts_and_nodes() {
             assert_eq!(told_of(made).0, 403, "{user:?}");
         }
         let prefix = ObjectKey::prefix(&resources::CLUSTER_TRUST_BUNDLES, None);
-        let feeds = Feeds::new(&world.pipeline);
-        let mut feed = feeds.open("n1", Detail::Digests).await.expect("a feed");
+        let feeds = NodeWatches::new(&world.pipeline);
+        let mut feed = feeds.open("n1", NodeDetail::Digests).await.expect("a feed");
         let whole = feed.next(std::future::pending()).await.expect("the whole");
-        let bundles = whole.pieces.iter().flat_map(Piece::changes).filter(
-            |it| matches!(it, podium_store::MirrorChange::Put(it) if it.key.starts_with(&prefix)),
+        let bundles = whole.pieces.iter().flat_map(BatchPart::changes).filter(
+            |it| matches!(it, podium_store::CacheChange::Put(it) if it.key.starts_with(&prefix)),
         );
         assert_eq!(bundles.count(), 2);
     });
@@ -172,7 +172,7 @@ fn bundles_are_read_by_service_accounts_and_nodes() {
 #[test]
 fn a_pod_keeps_the_empty_selector_that_chooses_all_bundles() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let source = json!({"signerName": "example.com/a", "labelSelector": {}, "path": "roots"});
         let sources = json!([{"clusterTrustBundle": source}]);
         let mut pod = pod("p");

@@ -14,8 +14,8 @@ use super::*;
 const REQUESTS: GroupResource = resources::POD_CERTIFICATE_REQUESTS;
 
 /// The pod `p` on n1, which names two signers, and `q` on n2.
-struct Scene {
-    world: World,
+struct Scenario {
+    world: Fixture,
     key: KeyPair,
     /// Of a good request for `p`.
     spec: Value,
@@ -23,9 +23,9 @@ struct Scene {
     others: [String; 2],
 }
 
-impl Scene {
+impl Scenario {
     async fn new() -> Self {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let uid = async |resource, object| {
             object::uid(&world.create(resource, object).await.expect("made").object).to_owned()
         };
@@ -84,7 +84,7 @@ fn issued(key: &KeyPair) -> Value {
 #[test]
 fn only_its_node_asks_for_the_certificate_of_a_pod_and_says_what_is_so() {
     block_on(async {
-        let scene = Scene::new().await;
+        let scene = Scenario::new().await;
         let (node, [q, other]) = (User::node("n1", None), &scene.others);
         scene.ask(&node, "worker", &Value::Null).await.expect("its own pod");
         scene.ask(&User::system("node:n1"), "voter", &Value::Null).await.expect("its own pod");
@@ -118,7 +118,7 @@ fn only_its_node_asks_for_the_certificate_of_a_pod_and_says_what_is_so() {
 #[test]
 fn a_node_reads_its_own_requests_and_answers_none() {
     block_on(async {
-        let scene = Scene::new().await;
+        let scene = Scenario::new().await;
         let (n1, n2) = (User::node("n1", None), User::node("n2", None));
         scene.ask(&n1, "r", &Value::Null).await.expect("made");
         let (pipeline, key) = (&scene.world.pipeline, request_key("r"));
@@ -140,7 +140,7 @@ fn a_node_reads_its_own_requests_and_answers_none() {
 #[test]
 fn a_signer_answers_its_own_requests_with_a_certificate_for_their_key() {
     block_on(async {
-        let scene = Scene::new().await;
+        let scene = Scenario::new().await;
         let node = User::node("n1", None);
         for (name, end) in [("ours", "com"), ("late", "com"), ("theirs", "org")] {
             let signer = json!({"signerName": format!("example.{end}/a")});

@@ -5,16 +5,16 @@ use podium_api::pipeline::PodRange;
 use super::*;
 
 /// With parts for two nodes.
-async fn small() -> World {
+async fn small() -> Fixture {
     let pods = PodRange { cidr: "10.244.0.0/23".parse().expect("a range"), node_prefix: 24 };
-    World::with(Config { pods: Some(pods), ..Config::default() }).await
+    Fixture::with(Config { pods: Some(pods), ..Config::default() }).await
 }
 
 fn network(cidr: &str) -> Value {
     json!({"metadata": {"name": "cluster"}, "spec": {"cidr": cidr}})
 }
 
-async fn join(world: &World, name: &str) -> Result<Value, Status> {
+async fn join(world: &Fixture, name: &str) -> Result<Value, Status> {
     let written = world.create(resources::NODES, json!({"metadata": {"name": name}})).await?;
     Ok(written.object["spec"]["podCIDR"].clone())
 }

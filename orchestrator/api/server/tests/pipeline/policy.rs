@@ -5,9 +5,9 @@ use std::thread;
 
 use futures::future::BoxFuture;
 use podium_api::Pipeline;
-use podium_api::admission::{Admission, Review, Validating};
-use podium_api::pipeline::Written;
-use podium_api::seams::SystemIds;
+use podium_api::admission::{AdmissionChain, AdmissionRequest, ValidatingPlugin};
+use podium_api::host_traits::SystemIds;
+use podium_api::pipeline::WriteResult;
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn quota(hard: &Value) -> Value {
     json!({"metadata": {"name": "q", "namespace": "default"}, "spec": {"hard": hard}})
 }
 
-async fn used(world: &World) -> Value {
+async fn used(world: &Fixture) -> Value {
     let key = ObjectKey::new(resources::RESOURCE_QUOTAS, "default", "q");
     world.get(&key).await.expect("a quota")["status"]["used"].clone()
 }
@@ -35,7 +35,7 @@ async fn used(world: &World) -> Value {
 #[test]
 fn pods_have_the_priority_of_their_class_or_of_the_default_one() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let class = |name: &str, value: i32| json!({"metadata": {"name": name}, "value": value, "globalDefault": true});
         let priority = async |name: &str, class: Option<&str>| {
             let mut wanted = pod(name);
@@ -62,7 +62,7 @@ fn pods_have_the_priority_of_their_class_or_of_the_default_one() {
 #[test]
 fn a_limit_range_completes_containers_and_refuses_what_it_does_not_allow() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let limits =
             json!([{"type": "Container", "max": {"cpu": "1"}, "default": {"cpu": "500m"}}]);
         let range =
@@ -82,7 +82,7 @@ fn a_limit_range_completes_containers_and_refuses_what_it_does_not_allow() {
 #[test]
 fn a_quota_counts_what_is_there_and_what_comes_and_goes() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         world.create(resources::PODS, pod_with("a", Some(SOME))).await.expect("created");
         let hard = json!({"pods": "2", "requests.cpu": "1", "count/deployments.apps": "1"});
         world.create(resources::RESOURCE_QUOTAS, quota(&hard)).await.expect("created");
@@ -114,10 +114,14 @@ fn a_quota_counts_what_is_there_and_what_comes_and_goes() {
 }
 
 /// Makes a pod while something else is admitted.
-struct Meanwhile(Pipeline);
+struct ConcurrentWriter(Pipeline);
 
-impl Validating for Meanwhile {
-    fn admit<'a>(&'a self, _: Review<'a>, _: &'a Value) -> BoxFuture<'a, Result<(), Status>> {
+impl ValidatingPlugin for ConcurrentWriter {
+    fn admit<'a>(
+        &'a self,
+        _: AdmissionRequest<'a>,
+        _: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async {
             let target = self.0.collection(&resources::PODS, "default")?;
             let (admin, options) = (User::admin(), WriteOptions::default());
@@ -129,9 +133,9 @@ impl Validating for Meanwhile {
 #[test]
 fn a_quota_counts_what_came_while_it_was_admitted() {
     block_on(async {
-        let world = World::new().await;
-        let mut admission = Admission::default();
-        admission.validating.push(Arc::new(Meanwhile(world.pipeline.clone())));
+        let world = Fixture::new().await;
+        let mut admission = AdmissionChain::default();
+        admission.validating.push(Arc::new(ConcurrentWriter(world.pipeline.clone())));
         let pipeline = world.pipeline.clone().with_admission(admission);
         let target = pipeline.collection(&resources::RESOURCE_QUOTAS, "default").expect("served");
         let (admin, options) = (User::admin(), WriteOptions::default());
@@ -144,7 +148,7 @@ fn a_quota_counts_what_came_while_it_was_admitted() {
 #[test]
 fn a_quota_goes_with_its_last_finalizer() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let mut wanted = quota(&json!({"pods": "0"}));
         wanted["metadata"]["finalizers"] = json!(["example.com/wait"]);
         world.create(resources::RESOURCE_QUOTAS, wanted).await.expect("created");
@@ -159,7 +163,7 @@ fn a_quota_goes_with_its_last_finalizer() {
 
 #[test]
 fn writers_at_once_do_not_pass_a_quota_together() {
-    let world = block_on(World::new());
+    let world = block_on(Fixture::new());
     block_on(world.create(resources::RESOURCE_QUOTAS, quota(&json!({"pods": "10"}))))
         .expect("created");
     // As many servers as a cluster has at the most, each with writers of its own.
@@ -179,7 +183,7 @@ fn writers_at_once_do_not_pass_a_quota_together() {
         })
     };
     let servers: Vec<_> = (0..5).map(server).collect();
-    let answers: Vec<Result<Written, Status>> =
+    let answers: Vec<Result<WriteResult, Status>> =
         servers.into_iter().flat_map(|server| server.join().expect("it ends")).collect();
     let refused: Vec<&Status> = answers.iter().filter_map(|it| it.as_ref().err()).collect();
     assert_eq!(answers.len() - refused.len(), 10);
@@ -190,7 +194,7 @@ fn writers_at_once_do_not_pass_a_quota_together() {
 #[test]
 fn a_budget_lets_go_of_as_many_pods_as_it_says() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         for name in ["a", "b"] {
             let mut wanted = pod(name);
             wanted["metadata"]["labels"] = json!({"app": "web"});

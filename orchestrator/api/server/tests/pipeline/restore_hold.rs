@@ -4,7 +4,7 @@ use podium_types::restore_hold::{LABEL, is_held, release};
 
 use super::*;
 
-async fn set_hold(world: &World, value: Option<&str>) {
+async fn set_hold(world: &Fixture, value: Option<&str>) {
     let key = ObjectKey::new(resources::NAMESPACES, "", "kube-system");
     world.merge(&key, "", json!({"metadata": {"labels": {LABEL: value}}})).await.expect("patched");
 }
@@ -12,7 +12,7 @@ async fn set_hold(world: &World, value: Option<&str>) {
 #[test]
 fn new_external_volume_is_retained_until_the_hold_ends() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         set_hold(&world, Some("")).await;
         let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "spec": {
             "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
@@ -35,7 +35,7 @@ fn new_external_volume_is_retained_until_the_hold_ends() {
 #[test]
 fn new_pod_is_gated_only_if_it_can_write_an_inline_volume() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         set_hold(&world, Some("")).await;
         let create = async |name, read_only: bool| {
             let mut pod = pod(name);

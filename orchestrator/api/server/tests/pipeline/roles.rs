@@ -13,14 +13,14 @@ fn binding(name: &str) -> ObjectKey {
     ObjectKey::new(resources::CLUSTER_ROLE_BINDINGS, "", name)
 }
 
-async fn lead_again(world: &World) {
+async fn lead_again(world: &Fixture) {
     bootstrap::ensure(&world.pipeline, &[[10, 0, 2, 15].into()], 6443).await.expect("led");
 }
 
 #[test]
 fn default_roles_are_there_and_complete_from_the_start() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         assert_eq!(defaults::reconcile(&world.store.local()), []);
         let rules = async |name: &str| -> Vec<Value> {
             let role = world.get(&role(name)).await.expect("a role");
@@ -38,7 +38,7 @@ fn default_roles_are_there_and_complete_from_the_start() {
 #[test]
 fn default_roles_get_back_what_is_missing_and_keep_what_was_added() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let own = json!({"verbs": ["get"], "nonResourceURLs": ["/own"]});
         let rules = json!({"rules": [own]});
         world.merge(&role("system:monitoring"), "", rules.clone()).await.expect("changed");
@@ -75,7 +75,7 @@ fn default_roles_get_back_what_is_missing_and_keep_what_was_added() {
 #[test]
 fn roles_and_bindings_have_the_shape_that_they_need() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let refused =
             async |resource, object: Value| told_of(world.create(resource, object).await).2;
         let role = json!({"metadata": {"name": "r", "namespace": "default"}, "rules": [{"verbs": [], "nonResourceURLs": ["/x"]}]});
@@ -97,7 +97,7 @@ fn roles_and_bindings_have_the_shape_that_they_need() {
 #[test]
 fn who_takes_the_address_of_the_api_keeps_nobody_from_leading() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let own = ObjectKey::new(resources::SERVICES, "default", "kubernetes");
         world.delete(&own, &DeleteOptions::default()).await.expect("deleted");
         let spec = json!({"clusterIP": "10.96.0.1", "ports": [{"port": 443}]});

@@ -1,6 +1,6 @@
 //! What comes with the image, and what Ingresses are given.
 
-use podium_api::shipped;
+use podium_api::builtin_objects;
 use podium_types::gateway::{GATEWAY_CLASSES, GROUP, HOSTS_SINCE, HTTP_ROUTES};
 
 use super::*;
@@ -8,8 +8,8 @@ use super::*;
 #[test]
 fn shipped_kinds_are_served_with_their_defaults_and_yield_to_a_projects_own() {
     block_on(async {
-        let world = World::new().await;
-        shipped::ensure(&world.pipeline).await.expect("made");
+        let world = Fixture::new().await;
+        builtin_objects::ensure(&world.pipeline).await.expect("made");
         world.get(&ObjectKey::new(GATEWAY_CLASSES, "", "podium")).await.expect("a class");
         let route = json!({
             "apiVersion": format!("{GROUP}/v1"), "kind": "HTTPRoute", "metadata": {"name": "web", "namespace": "default"},
@@ -38,7 +38,7 @@ fn shipped_kinds_are_served_with_their_defaults_and_yield_to_a_projects_own() {
             .await
             .expect("no conflict");
         let revision = world.store.local().revision();
-        shipped::ensure(&world.pipeline).await.expect("nothing to do");
+        builtin_objects::ensure(&world.pipeline).await.expect("nothing to do");
         assert_eq!(world.store.local().revision(), revision);
     });
 }
@@ -46,8 +46,8 @@ fn shipped_kinds_are_served_with_their_defaults_and_yield_to_a_projects_own() {
 #[test]
 fn an_ingress_gets_the_default_class_and_cannot_say_since_when_it_has_a_host() {
     block_on(async {
-        let world = World::new().await;
-        shipped::ensure(&world.pipeline).await.expect("made");
+        let world = Fixture::new().await;
+        builtin_objects::ensure(&world.pipeline).await.expect("made");
         let forged = json!({HOSTS_SINCE: r#"{"a.org":"1999-01-01T00:00:00Z","b.org":"1999-01-01T00:00:00Z"}"#});
         let metadata = json!({"name": "web", "namespace": "default", "annotations": forged});
         let ingress = json!({"metadata": metadata, "spec": {"rules": [{"host": "a.org"}]}});

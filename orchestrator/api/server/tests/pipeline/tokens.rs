@@ -9,14 +9,14 @@ use podium_types::GroupResource;
 use super::*;
 
 /// Gives the cluster keys.
-async fn with_keys(world: &World) {
+async fn with_keys(world: &Fixture) {
     let keys = tokens::beginning(TransactionId(1)).expect("keys");
     world.store.submit(keys).await.expect("committed");
 }
 
 /// A cluster with keys and the accounts `default` and `robot`.
-async fn cluster() -> World {
-    let world = World::new().await;
+async fn cluster() -> Fixture {
+    let world = Fixture::new().await;
     with_keys(&world).await;
     for name in ["default", "robot"] {
         let account = json!({"metadata": {"name": name, "namespace": "default"}});
@@ -31,7 +31,7 @@ fn robots_pod(name: &str) -> Value {
     pod
 }
 
-async fn ask(world: &World, user: &User, account: &str, spec: Value) -> Result<Value, Status> {
+async fn ask(world: &Fixture, user: &User, account: &str, spec: Value) -> Result<Value, Status> {
     let key = ObjectKey::new(resources::SERVICE_ACCOUNTS, "default", account);
     let target = world.pipeline.target(&key)?.part("token")?;
     let input = json!({"spec": spec}).into();
@@ -55,17 +55,17 @@ fn claims(answer: &Value) -> Value {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).expect("base64")).expect("JSON")
 }
 
-async fn review(world: &World, token: &str, audiences: &[&str]) -> Value {
+async fn review(world: &Fixture, token: &str, audiences: &[&str]) -> Value {
     let names = GroupResource::new("authentication.k8s.io", "tokenreviews");
     let question = json!({"spec": {"token": token, "audiences": audiences}});
     world.create(names, question).await.expect("answered").object["status"].clone()
 }
 
-async fn counts(world: &World, token: &str) -> bool {
+async fn counts(world: &Fixture, token: &str) -> bool {
     review(world, token, &[]).await["authenticated"] == true
 }
 
-async fn remove(world: &World, resource: GroupResource, name: &str) {
+async fn remove(world: &Fixture, resource: GroupResource, name: &str) {
     let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     world.delete(&ObjectKey::new(resource, "default", name), &options).await.expect("deleted");
 }
@@ -225,7 +225,7 @@ fn requests_for_tokens_that_cannot_be_are_refused() {
         let long = json!({"expirationSeconds": 2 * 365 * 24 * 3600});
         let answer = ask(&world, &world.admin, "robot", long).await.expect("a shorter one");
         assert_eq!(answer["status"]["expirationTimestamp"], "2027-11-21T10:00:00Z");
-        let old = World::new().await;
+        let old = Fixture::new().await;
         let account = json!({"metadata": {"name": "robot", "namespace": "default"}});
         old.create(resources::SERVICE_ACCOUNTS, account).await.expect("created");
         assert_eq!(told_of(ask(&old, &old.admin, "robot", json!({})).await).0, 503);
@@ -329,7 +329,7 @@ fn pods_get_their_way_to_the_api_unless_somebody_does_not_want_it() {
 #[test]
 fn a_cluster_without_keys_mounts_no_tokens() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let spec =
             world.create(resources::PODS, pod("p")).await.expect("created").object["spec"].clone();
         assert_eq!(spec["volumes"], Value::Null);

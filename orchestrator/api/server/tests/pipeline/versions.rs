@@ -1,6 +1,6 @@
 //! Mixed-version clusters: version gates, and fields that a newer release has stored.
 
-use podium_api::calls;
+use podium_api::step_executor;
 use podium_store::{Operation, StoreHandle as _, Transaction, TransactionId};
 use podium_types::Step;
 use podium_types::kinds::podium::replicated_volume::{MIN_IN_SYNC, ReplicatedVolume};
@@ -8,7 +8,7 @@ use podium_types::kinds::podium::replicated_volume::{MIN_IN_SYNC, ReplicatedVolu
 use super::*;
 
 /// Stores an object as a server of another release would.
-async fn put(world: &World, key: &ObjectKey, object: &Value) {
+async fn put(world: &Fixture, key: &ObjectKey, object: &Value) {
     let value = podium_types::canonical::encode(object).into();
     let operations = vec![Operation::Put { key: key.storage_key().into(), value }];
     let id = TransactionId(world.store.local().revision().0.into());
@@ -16,7 +16,7 @@ async fn put(world: &World, key: &ObjectKey, object: &Value) {
     world.store.transact(transaction).await.expect("committed");
 }
 
-async fn set_version(world: &World, name: &str, version: &str) {
+async fn set_version(world: &Fixture, name: &str, version: &str) {
     let machine = json!({"metadata": {"name": name}, "status": {"version": version, "os": {}}});
     put(world, &ObjectKey::new(resources::MACHINES, "", name), &machine).await;
 }
@@ -29,7 +29,7 @@ fn with_strict_groups(mut pod: Value) -> Value {
 #[test]
 fn fields_of_a_later_version_outlive_what_clients_of_this_one_write() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let kinds =
             [(resources::MACHINES, "podium.dev/v1", "Machine"), (resources::NODES, "v1", "Node")];
         for (resource, version, kind) in kinds {
@@ -73,7 +73,7 @@ fn fields_of_a_later_version_outlive_what_clients_of_this_one_write() {
 #[test]
 fn new_field_is_rejected_until_every_machine_supports_it() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         for (name, version) in [("n1", "0.2.0"), ("n2", "0.1.0"), ("n3", ""), ("n4", "0.10.0")] {
             set_version(&world, name, version).await;
         }
@@ -89,7 +89,7 @@ fn new_field_is_rejected_until_every_machine_supports_it() {
 #[test]
 fn stored_workload_keeps_working_beside_an_older_machine() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let key = |name| ObjectKey::new(resources::DEPLOYMENTS, "default", name);
         let strict = json!({"spec": {"template": with_strict_groups(json!({}))}});
         for name in ["early", "late"] {
@@ -104,7 +104,7 @@ fn stored_workload_keeps_working_beside_an_older_machine() {
         }
 
         let step = Step::Create { resource: resources::PODS, object: with_strict_groups(pod("a")) };
-        calls::make(&world.pipeline, &User::system("controller:replicaset"), step)
+        step_executor::make(&world.pipeline, &User::system("controller:replicaset"), step)
             .await
             .expect("created");
         let mut owned = with_strict_groups(pod("b"));
@@ -118,12 +118,13 @@ fn stored_workload_keeps_working_beside_an_older_machine() {
 #[test]
 fn provisioner_cannot_set_a_write_minimum_that_a_machine_would_ignore() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         set_version(&world, "n1", "0.1.0").await;
         let object = json!({"metadata": {"name": "v", "annotations": {MIN_IN_SYNC: "2"}}, "spec": {"replicas": 2}});
         let step = Step::Create { resource: resources::REPLICATED_VOLUMES, object };
-        let (_, _, message) =
-            told_of(calls::make(&world.pipeline, &User::system("controller:disks"), step).await);
+        let (_, _, message) = told_of(
+            step_executor::make(&world.pipeline, &User::system("controller:disks"), step).await,
+        );
         assert!(message.contains("min-in-sync-copies] requires Podium 0.2.0"), "{message}");
     });
 }
@@ -131,7 +132,7 @@ fn provisioner_cannot_set_a_write_minimum_that_a_machine_would_ignore() {
 #[test]
 fn kind_is_rejected_while_pre_release_machines_lack_it() {
     block_on(async {
-        let world = World::new().await;
+        let world = Fixture::new().await;
         let create = |name| {
             let policy = json!({"metadata": {"name": name, "namespace": "default"}, "spec": {"podSelector": {}}});
             world.create(resources::NETWORK_POLICIES, policy)
@@ -152,8 +153,9 @@ fn kind_is_rejected_while_pre_release_machines_lack_it() {
 }
 
 /// A volume whose status has unknown fields, with a replica on `n1`, which runs `version`.
-async fn volume_of_a_newer_release(version: &str) -> (World, ObjectKey) {
-    let (world, key) = (World::new().await, ObjectKey::new(resources::REPLICATED_VOLUMES, "", "v"));
+async fn volume_of_a_newer_release(version: &str) -> (Fixture, ObjectKey) {
+    let (world, key) =
+        (Fixture::new().await, ObjectKey::new(resources::REPLICATED_VOLUMES, "", "v"));
     set_version(&world, "n1", version).await;
     let volume = json!({
         "apiVersion": "podium.dev/v1", "kind": "ReplicatedVolume", "metadata": {"name": "v", "uid": "u"},
@@ -165,8 +167,8 @@ async fn volume_of_a_newer_release(version: &str) -> (World, ObjectKey) {
 }
 
 /// Performs a step as `n1` and returns the unknown fields of the volume.
-async fn unknown_fields_after(world: &World, key: &ObjectKey, step: Step) -> Value {
-    calls::make(&world.pipeline, &User::node("n1", None), step).await.expect("written");
+async fn unknown_fields_after(world: &Fixture, key: &ObjectKey, step: Step) -> Value {
+    step_executor::make(&world.pipeline, &User::node("n1", None), step).await.expect("written");
     let status = &world.get(key).await.expect("stored")["status"];
     json!([status["later"], status["copies"][0]["later"], status["copies"][1]["lag"]["later"]])
 }

@@ -1,6 +1,6 @@
 //! Roles, reviews, impersonation, and people who are let in and out again.
 
-use podium_api::authentication::certificate_signer::Certifier;
+use podium_api::authentication::certificate_signer::ClientCertSigner;
 use podium_api::authentication::person::PEOPLE;
 
 use super::*;
@@ -19,7 +19,7 @@ fn binding(role: &str, user: &str) -> Value {
 
 /// What somebody gets for a request; code and answer.
 async fn ask(
-    server: &Running,
+    server: &TestServer,
     who: Identity,
     (method, path): (&str, &str),
     headers: &[(&str, &str)],
@@ -258,7 +258,7 @@ async fn a_person_who_is_removed_is_out_at_once_with_all_that_goes_on() {
 /// Says what it was asked.
 struct Echo;
 
-impl Certifier for Echo {
+impl ClientCertSigner for Echo {
     fn certify_person(&self, name: &str, uid: &str, request: &[u8]) -> Result<String, Status> {
         Ok(format!("{name} {uid} {}", String::from_utf8_lossy(request)))
     }

@@ -7,11 +7,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper_util::rt::TokioIo;
 use podium_api::http::{Aggregator, FRONT_PROXY, FrontProxy};
-use podium_types::kinds::autoscaling::inquiry::{About, Named, Question};
+use podium_types::kinds::autoscaling::metric_query::{MetricQuery, MetricSubject, ObjectRef};
 use tokio_rustls::rustls::crypto::ring::sign::any_ecdsa_type;
 use tokio_rustls::rustls::sign::CertifiedKey;
 
-use super::extension::Extension;
+use super::extension::ExtensionServer;
 use super::*;
 
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
@@ -25,12 +25,12 @@ const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const AGGREGATED: (&str, &str) =
     ("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList");
 
-struct Front {
+struct TestFrontProxy {
     pems: [String; 2],
     certificate: Arc<CertifiedKey>,
 }
 
-impl FrontProxy for Front {
+impl FrontProxy for TestFrontProxy {
     fn authority_pem(&self) -> String {
         self.pems[0].clone()
     }
@@ -45,20 +45,21 @@ impl FrontProxy for Front {
 }
 
 /// A cluster, and another server that has read whom to believe.
-struct Both {
-    server: Running,
+struct Fixture {
+    server: TestServer,
     aggregator: Arc<Aggregator>,
-    other: Extension,
+    other: ExtensionServer,
 }
 
-impl Both {
+impl Fixture {
     async fn start() -> Self {
-        let (other, own) = (Extension::new(), pki::Pki::new());
-        let server = Running::start(Arc::new(other.clone())).await;
+        let (other, own) = (ExtensionServer::new(), pki::Pki::new());
+        let server = TestServer::start(Arc::new(other.clone())).await;
         let shown = own.identity(FRONT_PROXY, &[]);
         let key = any_ecdsa_type(&shown.private_key()).expect("a key");
         let certificate = Arc::new(CertifiedKey::new(vec![shown.certificate], key));
-        let front = Front { pems: [own.authority_pem(), server.pki.authority_pem()], certificate };
+        let front =
+            TestFrontProxy { pems: [own.authority_pem(), server.pki.authority_pem()], certificate };
         let aggregator = Aggregator::new(server.pipeline.clone());
         server.server.aggregate_by(Arc::clone(&aggregator));
         tokio::spawn(Arc::clone(&aggregator).run(Arc::new(front)));
@@ -176,7 +177,7 @@ fn each(list: &Value, field: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registered_server_is_a_part_of_the_api() {
-    let both = Both::serving(&[WARDLE]).await;
+    let both = Fixture::serving(&[WARDLE]).await;
     let (server, registration) = (&both.server, format!("{API_SERVICES}/{WARDLE}"));
     let group = both.read("/apis/wardle.example.com").await;
     assert_eq!(group["preferredVersion"]["groupVersion"], "wardle.example.com/v1");
@@ -216,7 +217,7 @@ async fn a_registered_server_is_a_part_of_the_api() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_other_server_hears_who_asks_and_nothing_that_they_claim() {
-    let both = Both::serving(&[WARDLE]).await;
+    let both = Fixture::serving(&[WARDLE]).await;
     let claims = [
         ("x-remote-user", "admin"),
         ("x-remote-group", "system:masters"),
@@ -278,7 +279,7 @@ async fn the_other_server_hears_who_asks_and_nothing_that_they_claim() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_to_another_server_can_be_upgraded() {
-    let both = Both::serving(&[WARDLE]).await;
+    let both = Fixture::serving(&[WARDLE]).await;
     let stream = both.server.connect(Some(both.server.pki.self_signed(true))).await.expect("TLS");
     let spoken = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = spoken.expect("HTTP");
@@ -294,7 +295,7 @@ async fn a_connection_to_another_server_can_be_upgraded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_user_cannot_take_all_connections_to_other_servers() {
-    let both = Both::serving(&[WARDLE]).await;
+    let both = Fixture::serving(&[WARDLE]).await;
     let (path, mut watches) = (format!("{FLUNDERS}?watch=1"), Vec::new());
     let refused = loop {
         let answer = both.server.admin(request("GET", &path, &[], "")).await;
@@ -312,7 +313,7 @@ async fn one_user_cannot_take_all_connections_to_other_servers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_is_not_available_says_why() {
-    let both = Both::start().await;
+    let both = Fixture::start().await;
     let registration = format!("{API_SERVICES}/{WARDLE}");
     both.register(WARDLE, json!({"caBundle": STANDARD.encode(both.server.pki.authority_pem())}))
         .await;
@@ -351,7 +352,7 @@ async fn a_server_that_is_not_available_says_why() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn discovery_goes_by_priorities_and_waits_for_no_server() {
-    let both = Both::serving(&[]).await;
+    let both = Fixture::serving(&[]).await;
     both.other.0.hangs.store(true, Ordering::Relaxed);
     for version in ["v1alpha1", "v1", "v2beta1"] {
         both.register(&format!("{version}.b.example.com"), json!({})).await;
@@ -375,7 +376,7 @@ async fn discovery_goes_by_priorities_and_waits_for_no_server() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_are_served_here_unless_another_server_is_available() {
     let (name, list) = ("v1beta1.metrics.k8s.io", "/apis/metrics.k8s.io/v1beta1");
-    let both = Both::serving(&[name]).await;
+    let both = Fixture::serving(&[name]).await;
     assert_eq!(both.read(list).await["resources"][1]["name"], "flunders");
     assert_eq!(
         each(&both.discovered("metrics.k8s.io").await[0]["resources"], "resource"),
@@ -390,7 +391,7 @@ async fn metrics_are_served_here_unless_another_server_is_available() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_other_servers_look_for_is_there_and_comes_back() {
-    let both = Both::start().await;
+    let both = Fixture::start().await;
     for name in ["v1.", "v1.apps", "v2.autoscaling"] {
         assert_eq!(both.becomes(name, "Local").await["status"], "True");
     }
@@ -406,20 +407,24 @@ async fn what_other_servers_look_for_is_there_and_comes_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn autoscalers_ask_the_servers_of_metrics() {
     let names = ["v1beta1.custom.metrics.k8s.io", "v1beta1.external.metrics.k8s.io"];
-    let both = Both::serving(&names).await;
+    let both = Fixture::serving(&names).await;
     let read = async |metric: &str, about| {
-        let question = Question { metric: metric.to_owned(), series: "a=b".to_owned(), about };
+        let question = MetricQuery { metric: metric.to_owned(), series: "a=b".to_owned(), about };
         let readings = both.aggregator.read_metric("default", &question).await?;
         Ok::<Vec<_>, String>(readings.into_iter().map(|it| (it.of, it.value_milli)).collect())
     };
     let of = |group: &str, kind: &str, name: &str| {
-        About::Object(Named { group: group.into(), kind: kind.into(), name: name.into() })
+        MetricSubject::Object(ObjectRef {
+            group: group.into(),
+            kind: kind.into(),
+            name: name.into(),
+        })
     };
     for (about, group, rest) in [
-        (About::Pods("c=d".into()), "custom", "pods/*/m%3F?labelSelector=c%3Dd&metricL"),
+        (MetricSubject::Pods("c=d".into()), "custom", "pods/*/m%3F?labelSelector=c%3Dd&metricL"),
         (of("apps", "Deployment", "d"), "custom", "deployments.apps/d/m%3F?metricL"),
         (of("", "Namespace", "other"), "custom", "metrics/m%3F?metricL"),
-        (About::External, "external", "m%3F?l"),
+        (MetricSubject::External, "external", "m%3F?l"),
     ] {
         assert_eq!(read("m?", about).await, Ok(vec![("p".into(), 1500), ("p".into(), 2000)]));
         let path = format!(
@@ -428,10 +433,10 @@ async fn autoscalers_ask_the_servers_of_metrics() {
         assert_eq!(both.other.last("namespaces").expect("asked").0, path);
     }
     for (metric, about, why) in [
-        ("missing", About::External, "404"),
-        ("nonsense", About::External, "no quantity"),
-        ("huge", About::External, "too large"),
-        ("../other/m", About::External, "may not contain"),
+        ("missing", MetricSubject::External, "404"),
+        ("nonsense", MetricSubject::External, "no quantity"),
+        ("huge", MetricSubject::External, "too large"),
+        ("../other/m", MetricSubject::External, "may not contain"),
         ("m", of("", "Service", ".."), "may not be"),
         ("m", of("", "Gadget", "g"), "no matches for kind"),
     ] {
@@ -445,6 +450,6 @@ async fn autoscalers_ask_the_servers_of_metrics() {
     both.set_ready(false).await;
     both.becomes(names[1], "MissingEndpoints").await;
     let none = "no APIService of external.metrics.k8s.io is available";
-    assert_eq!(read("m", About::External).await, Err(none.to_owned()));
+    assert_eq!(read("m", MetricSubject::External).await, Err(none.to_owned()));
     both.server.stop().await;
 }

@@ -5,7 +5,7 @@ use super::*;
 const APPLY: (&str, &str) = ("content-type", "application/apply-patch+yaml");
 const ONE: &str = "/api/v1/namespaces/default/configmaps/c";
 
-async fn apply(server: &Running, manager: &str, more: &str, body: &str) -> (u16, Value) {
+async fn apply(server: &TestServer, manager: &str, more: &str, body: &str) -> (u16, Value) {
     let path = format!("{ONE}?fieldManager={manager}&fieldValidation=Strict{more}");
     let (code, _, text) = server.call("PATCH", &path, &[APPLY], body).await;
     (code, parsed(&text))

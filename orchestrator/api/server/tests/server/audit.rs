@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::machines::Machines;
 use super::*;
-use crate::webhook::{Answer, Webhook};
+use crate::webhook::{Webhook, WebhookReply};
 
 const LOGS: &str = "/apis/podium.dev/v1/auditlogs";
 const MACHINE: &str = "/apis/podium.dev/v1/machines/n1";
@@ -13,12 +13,12 @@ const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const DECISION: &str = "authorization.k8s.io/decision";
 
 /// A server that is the machine n1, and writes down by these rules whatever is not about the log itself.
-struct Audited {
-    server: Running,
+struct AuditedServer {
+    server: TestServer,
     _disk: tempfile::TempDir,
 }
 
-impl Audited {
+impl AuditedServer {
     async fn by(mut policy: Value) -> Self {
         let (server, disk) = (with_pod().await, tempfile::tempdir().expect("a folder"));
         let folder = disk.path().join("audit");
@@ -43,7 +43,7 @@ impl Audited {
     }
 }
 
-async fn begin(server: &Running, spec: Value) {
+async fn begin(server: &TestServer, spec: Value) {
     server.create(LOGS, &json!({"metadata": {"name": "cluster"}, "spec": spec})).await;
 }
 
@@ -74,7 +74,7 @@ fn one<'a>(events: &'a [Value], pointer: &str, value: impl Into<Value>) -> &'a V
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_event_names_who_has_asked_for_what_and_what_came_of_it() {
-    let audited = Audited::by(json!({"rules": [{"level": "Metadata"}]})).await;
+    let audited = AuditedServer::by(json!({"rules": [{"level": "Metadata"}]})).await;
     let server = &audited.server;
     let headers =
         [("user-agent", "tool/1"), ("x-forwarded-for", "192.0.2.9"), ("audit-id", "mine")];
@@ -112,7 +112,7 @@ async fn an_event_names_who_has_asked_for_what_and_what_came_of_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_refused_or_unknown_or_taken_for_another_is_written_down() {
-    let audited = Audited::by(at_the_end("Request")).await;
+    let audited = AuditedServer::by(at_the_end("Request")).await;
     let server = &audited.server;
     let bob = || Some(server.pki.identity("bob", &[]));
     for (identity, path, headers, code) in [
@@ -156,7 +156,7 @@ async fn levels_say_which_objects_an_event_has() {
         0,
         json!({"level": "RequestResponse", "verbs": ["list"], "omitManagedFields": true}),
     );
-    let audited = Audited::by(policy).await;
+    let audited = AuditedServer::by(policy).await;
     let (server, yaml) = (&audited.server, "application/yaml");
     let headers = [("content-type", yaml), ("accept", yaml), ("user-agent", "tool")];
     server.call("POST", CONFIG_MAPS, &headers, "metadata: {name: a}\ndata: {b: c}").await;
@@ -189,7 +189,7 @@ async fn levels_say_which_objects_an_event_has() {
 async fn no_token_and_no_config_of_a_machine_is_in_the_audit_log() {
     const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
     const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
-    let audited = Audited::by(at_the_end("RequestResponse")).await;
+    let audited = AuditedServer::by(at_the_end("RequestResponse")).await;
     let server = &audited.server;
     server.create(ACCOUNTS, &json!({"metadata": {"name": "robot"}})).await;
     let answer = server.create(&format!("{ACCOUNTS}/robot/token"), &json!({})).await;
@@ -219,10 +219,10 @@ async fn no_token_and_no_config_of_a_machine_is_in_the_audit_log() {
 async fn what_goes_on_is_written_down_when_it_begins_and_when_it_ends() {
     let policy =
         json!({"omitStages": ["RequestReceived"], "rules": [{"level": "RequestResponse"}]});
-    let audited = Audited::by(policy).await;
+    let audited = AuditedServer::by(policy).await;
     let server = &audited.server;
     let watch = server.admin(request("GET", &format!("{CONFIG_MAPS}?watch=1"), &[], "")).await;
-    let socket = sockets::open(server, "portforward?ports=80", "v4.channel.k8s.io").await;
+    let socket = websockets::open(server, "portforward?ports=80", "v4.channel.k8s.io").await;
     // Behind whatever those two have made so far.
     server.get("/version", &[]).await;
     let told = |events: &[Value]| -> Vec<String> {
@@ -246,7 +246,7 @@ async fn what_goes_on_is_written_down_when_it_begins_and_when_it_ends() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_pod_security_is_to_note_is_an_annotation() {
-    let audited = Audited::by(at_the_end("Metadata")).await;
+    let audited = AuditedServer::by(at_the_end("Metadata")).await;
     let server = &audited.server;
     let label = json!({"metadata": {"labels": {"pod-security.kubernetes.io/audit": "baseline"}}});
     server.call("PATCH", "/api/v1/namespaces/default", &[MERGE], &label.to_string()).await;
@@ -265,7 +265,7 @@ async fn what_pod_security_is_to_note_is_an_annotation() {
 }
 
 /// Has a webhook asked about all that is done to these resources.
-async fn admit_by(server: &Running, hook: &Webhook, resources: &[&str]) {
+async fn admit_by(server: &TestServer, hook: &Webhook, resources: &[&str]) {
     let rule = json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources});
     let entry = json!({
         "name": "hook.example.com", "clientConfig": hook.client_config(), "rules": [rule],
@@ -277,7 +277,7 @@ async fn admit_by(server: &Running, hook: &Webhook, resources: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_webhook_of_admission_annotates_what_it_refuses_and_has_no_say_about_the_log() {
-    let audited = Audited::by(at_the_end("Metadata")).await;
+    let audited = AuditedServer::by(at_the_end("Metadata")).await;
     let hook = Webhook::start(|review| {
         let response = json!({"uid": review["request"]["uid"], "allowed": false, "auditAnnotations": {"why": "so"}});
         json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})
@@ -296,8 +296,8 @@ async fn a_webhook_of_admission_annotates_what_it_refuses_and_has_no_say_about_t
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_hangs_up_on_a_write_is_written_down_all_the_same() {
-    let audited = Audited::by(at_the_end("Metadata")).await;
-    let (server, hook) = (&audited.server, Webhook::start(|_| Answer::Held(json!({}))).await);
+    let audited = AuditedServer::by(at_the_end("Metadata")).await;
+    let (server, hook) = (&audited.server, Webhook::start(|_| WebhookReply::Held(json!({}))).await);
     admit_by(server, &hook, &["configmaps"]).await;
     tokio::select! {
         answer = server.call("POST", CONFIG_MAPS, &[], r#"{"metadata": {"name": "a"}}"#) => panic!("{answer:?}"),
@@ -319,8 +319,8 @@ fn items(hook: &Webhook) -> Vec<Value> {
 async fn a_webhook_that_was_down_gets_what_has_waited() {
     let (server, has_failed) = (server().await, AtomicBool::new(false));
     let hook = Webhook::start(move |_| match has_failed.swap(true, Ordering::Relaxed) {
-        false => Answer::Raw(503, ""),
-        true => Answer::Raw(200, ""),
+        false => WebhookReply::Raw(503, ""),
+        true => WebhookReply::Raw(200, ""),
     });
     let hook = hook.await;
     let webhook = json!({"clientConfig": hook.client_config()});
@@ -343,7 +343,7 @@ async fn sinks_that_take_nothing_hold_up_no_request_and_what_is_dropped_is_count
     const WRITES: usize = 30;
     let (server, disk) = (server().await, tempfile::NamedTempFile::new().expect("a file"));
     server.server.audit_into(disk.path().join("below-a-file"));
-    let hook = Webhook::start(|_| Answer::Held(json!({}))).await;
+    let hook = Webhook::start(|_| WebhookReply::Held(json!({}))).await;
     let webhook = json!({"clientConfig": hook.client_config()});
     begin(&server, json!({"policy": at_the_end("Request"), "webhook": webhook, "file": {}})).await;
     let large = json!({"metadata": {"name": "a"}, "data": {"b": "c".repeat(250_000)}});

@@ -9,7 +9,7 @@ const ACCESS: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
 const RULES: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 const IDENTITY: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 
-async fn post(server: &Running, path: &str, body: &[u8]) -> Value {
+async fn post(server: &TestServer, path: &str, body: &[u8]) -> Value {
     let path = format!("{path}?fieldManager=kubectl-create&fieldValidation=Strict");
     let (code, _, text) = server.call("POST", &path, &[PROTOBUF], body).await;
     assert_eq!(code, 201, "{text}");

@@ -3,13 +3,13 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use podium_api::callbacks::{CallError, Callbacks, Callee, Patience};
 use podium_api::http::Limits;
+use podium_api::webhook_client::{CallError, CallLimits, WebhookClient, WebhookTarget};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 
-use super::custom::{DEFINITIONS, GADGET, gadget, merge, names, read, told, version, watch};
+use super::crds::{DEFINITIONS, GADGET, gadget, merge, names, read, told, version, watch};
 use super::*;
 
 const V1: &str = "/apis/example.org/v1/namespaces/default/gadgets";
@@ -22,12 +22,12 @@ struct Converter {
     lie: Mutex<fn(&mut Value)>,
 }
 
-impl Callbacks for Converter {
+impl WebhookClient for Converter {
     fn post<'a>(
         &'a self,
-        _: &'a Callee,
+        _: &'a WebhookTarget,
         body: Bytes,
-        _: Patience,
+        _: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         self.asked.fetch_add(1, Ordering::Relaxed);
         let mut review: Value = serde_json::from_slice(&body).expect("JSON");
@@ -63,10 +63,10 @@ fn versions(stored: &str) -> Value {
     json!([v1, v2])
 }
 
-async fn prepared() -> (Running, Arc<Converter>) {
+async fn prepared() -> (TestServer, Arc<Converter>) {
     let converter = Arc::new(Converter { asked: AtomicUsize::new(0), lie: Mutex::new(|_| {}) });
     let with = |pipeline: podium_api::Pipeline| pipeline.with_callbacks(converter.clone());
-    let server = Running::start_with(Limits::default(), Arc::new(NoPodStreams), with).await;
+    let server = TestServer::start_with(Limits::default(), Arc::new(NoPodStreams), with).await;
     let mut definition = gadget();
     let webhook =
         json!({"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://example.org"}});
@@ -76,7 +76,7 @@ async fn prepared() -> (Running, Arc<Converter>) {
     (server, converter)
 }
 
-async fn make(server: &Running, name: &str, host_port: &str) -> Value {
+async fn make(server: &TestServer, name: &str, host_port: &str) -> Value {
     server.create(V1, &json!({"metadata": {"name": name}, "spec": {"hostPort": host_port}})).await
 }
 
@@ -165,8 +165,8 @@ async fn who_owns_a_field_does_in_all_versions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_converter_that_lies_fails_the_request_and_nothing_is_stored() {
-    type Lie = (fn(&mut Value), &'static str);
-    let lies: [Lie; 8] = [
+    type ResponseFault = (fn(&mut Value), &'static str);
+    let lies: [ResponseFault; 8] = [
         (|it| *it = json!(7), "response.uid"),
         (|it| it["result"] = json!({"status": "Failure", "message": "not today"}), "not today"),
         (|it| it["convertedObjects"] = json!([]), "returned 0 objects, expected 1"),
@@ -205,9 +205,9 @@ async fn a_converter_that_lies_fails_the_request_and_nothing_is_stored() {
 }
 
 /// What a client does: in which version, to which object, and what that becomes; or it changes the version that is stored.
-type Deed = (bool, u8, Option<(String, u16)>);
+type Operation = (bool, u8, Option<(String, u16)>);
 
-fn deeds() -> impl Strategy<Value = Vec<Deed>> {
+fn deeds() -> impl Strategy<Value = Vec<Operation>> {
     let place = prop::option::weighted(0.85, ("[a-z:\"\\\\é]{0,6}", any::<u16>()));
     prop::collection::vec((any::<bool>(), 0..4_u8, place), 60)
 }

@@ -11,7 +11,11 @@ const METADATA: (&str, &str) =
 const GZIP: (&str, &str) = ("accept-encoding", "gzip");
 
 /// The answer to a GET: its headers, and its body as it came.
-async fn raw(server: &Running, path: &str, headers: &[(&str, &str)]) -> (hyper::HeaderMap, Bytes) {
+async fn raw(
+    server: &TestServer,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> (hyper::HeaderMap, Bytes) {
     let answer = server.admin(request("GET", path, headers, "")).await;
     let (parts, body) = answer.into_parts();
     assert_eq!(parts.status, 200, "{path}");

@@ -2,10 +2,10 @@
 
 use std::future::pending;
 
+use podium_api::host_traits::{LeaderMonitor, Leaderless};
 use podium_api::http::{Limits, Recovery};
-use podium_api::seams::{Leaders, Silence};
 use podium_store::{
-    Outcome, Revision, Standing, StoreError, StoreHandle, Transaction, View, Watch,
+    LeaderState, Outcome, Revision, StoreError, StoreHandle, Transaction, View, Watch,
 };
 use tokio::sync::watch;
 
@@ -61,35 +61,35 @@ impl StoreHandle for Voter {
         self.store.status()
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> LeaderState {
         self.store.standing()
     }
 
-    fn standing_other_than(&self, seen: Standing) -> BoxFuture<'static, Standing> {
+    fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState> {
         self.store.standing_other_than(seen)
     }
 }
 
-impl Leaders for Voter {
-    fn silent(&self) -> BoxFuture<'_, Silence> {
+impl LeaderMonitor for Voter {
+    fn silent(&self) -> BoxFuture<'_, Leaderless> {
         let mut alone = self.alone.clone();
         Box::pin(async move {
             if alone.wait_for(|alone| *alone).await.is_err() {
                 pending::<()>().await;
             }
             let since = "2026-11-21T10:34:26Z".parse().expect("a time");
-            Silence { since, why: "n2, n3 missing".to_owned() }
+            Leaderless { since, why: "n2, n3 missing".to_owned() }
         })
     }
 }
 
-async fn led_by(alone: &watch::Sender<bool>) -> Running {
+async fn led_by(alone: &watch::Sender<bool>) -> TestServer {
     let alone = alone.subscribe();
     let change = |pipeline: podium_api::Pipeline| {
         let voter = Arc::new(Voter { store: Arc::clone(pipeline.store()), alone });
         pipeline.with_store(voter.clone()).with_leaders(voter)
     };
-    Running::start_with(Limits::default(), Arc::new(NoPodStreams), change).await
+    TestServer::start_with(Limits::default(), Arc::new(NoPodStreams), change).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

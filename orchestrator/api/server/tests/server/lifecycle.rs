@@ -144,7 +144,7 @@ fn further_example(resource: &str) -> Value {
 }
 
 /// A request of the node `signed` for a pod of it, which are made for that.
-async fn pod_certificate_request(server: &Running) -> Value {
+async fn pod_certificate_request(server: &TestServer) -> Value {
     let uid = async |collection: &str, mut object: Value| {
         object["metadata"] = json!({"name": "signed"});
         let path = format!("/api/v1/{collection}");
@@ -195,7 +195,7 @@ fn names(resource: &str) -> Vec<&'static str> {
 
 /// One row of discovery, and where it leads.
 struct Kind<'a> {
-    server: &'a Running,
+    server: &'a TestServer,
     row: &'a Value,
     name: &'a str,
     collection: String,

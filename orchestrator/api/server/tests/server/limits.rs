@@ -5,7 +5,7 @@ use std::time::Duration;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use podium_api::http::{Allowance, Limits};
+use podium_api::http::{ClientLimits, Limits};
 use tokio::io::AsyncRead;
 use tokio::time::timeout;
 
@@ -17,8 +17,8 @@ const SHORT: Duration = Duration::from_millis(500);
 /// What a request takes without its body.
 const REQUEST_BYTES: usize = 64 * 1024;
 
-async fn within(limits: Limits) -> Running {
-    Running::start_within(limits, Arc::new(NoPodStreams)).await
+async fn within(limits: Limits) -> TestServer {
+    TestServer::start_within(limits, Arc::new(NoPodStreams)).await
 }
 
 /// Reads until the server has closed the connection; what it said before.
@@ -106,8 +106,8 @@ async fn who_says_nothing_or_never_ends_a_head_is_cut_off() {
     assert_eq!(rest(server.reach([127, 0, 0, 1]).await).await, "", "not even TLS");
     server.stop().await;
     let limits = Limits::default();
-    let strangers = Allowance { idle: SHORT, ..limits.strangers };
-    let administrators = Allowance { idle: SHORT, ..limits.administrators };
+    let strangers = ClientLimits { idle: SHORT, ..limits.strangers };
+    let administrators = ClientLimits { idle: SHORT, ..limits.administrators };
     let server = within(Limits { strangers, administrators, ..limits }).await;
     for identity in [None, Some(server.pki.self_signed(true))] {
         let known = identity.is_some();
@@ -130,7 +130,7 @@ async fn who_says_nothing_or_never_ends_a_head_is_cut_off() {
 async fn members_get_in_while_strangers_hold_all_places() {
     let long = Duration::from_secs(3600);
     let limits = Limits::default();
-    let strangers = Allowance { idle: long, ..limits.strangers };
+    let strangers = ClientLimits { idle: long, ..limits.strangers };
     let server = within(Limits { handshake: long, strangers, ..limits }).await;
     let mut silent = Vec::new();
     for number in 0..200_u8 {

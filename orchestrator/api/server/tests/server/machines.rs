@@ -7,13 +7,15 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, Order};
-use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_api::machines::{
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams,
+};
+use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use podium_types::{OsImage, OsRefusal};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::client::{DEADLINE, Running};
+use crate::client::{DEADLINE, TestServer};
 use crate::{parsed, request, server};
 
 const MACHINES: &str = "/apis/podium.dev/v1/machines";
@@ -63,11 +65,19 @@ impl MachineStreams for Machines {
         Box::pin(async move { Ok(json!({"name": machine})) })
     }
 
-    fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+    fn order<'a>(
+        &'a self,
+        _: &'a str,
+        order: MachineCommand,
+    ) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move { Ok(json!(format!("{order:?}"))) })
     }
 
-    fn usage<'a>(&'a self, machine: &'a str, _: Depth) -> BoxFuture<'a, Result<Summary, Status>> {
+    fn usage<'a>(
+        &'a self,
+        machine: &'a str,
+        _: StatsDetail,
+    ) -> BoxFuture<'a, Result<Summary, Status>> {
         let load = |name: &str| {
             let cpu = json!({"usageNanoCores": 250_000_000, "usageCoreNanoSeconds": 1_500_000_000, "windowMilliseconds": 7500});
             json!({"name": name, "cpu": cpu, "memory": {"workingSetBytes": 3 << 20}})
@@ -127,7 +137,7 @@ impl MachineStreams for Machines {
 }
 
 /// A server that reaches n1.
-async fn with_machine() -> (Running, Arc<Machines>) {
+async fn with_machine() -> (TestServer, Arc<Machines>) {
     let (server, machines) = (server().await, Arc::<Machines>::default());
     server.create(MACHINES, &json!({"metadata": {"name": "n1"}})).await;
     let (code, _, _) = server.get(&format!("{MACHINES}/n1/report"), &[]).await;

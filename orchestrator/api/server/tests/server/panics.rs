@@ -25,7 +25,7 @@ pub(crate) fn inject(options: &LogOptions) -> Option<BoxStream<'static, io::Resu
 
 #[tokio::test]
 async fn panic_fails_only_its_request() {
-    podium_types::containment::enable();
+    podium_types::panic_containment::enable();
     let server = with_pod().await;
     let (code, _, text) = server.get(&format!("{LOG}?tailLines=666"), &[]).await;
     assert_eq!((code, parsed(&text)["reason"].as_str()), (500, Some("InternalError")));

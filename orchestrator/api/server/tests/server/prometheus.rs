@@ -1,9 +1,9 @@
 //! `/metrics`, and the spans of requests.
 
 use http_body_util::BodyExt as _;
-use podium_api::http::MoreMetrics;
+use podium_api::http::ExtraMetrics;
 use podium_store::View;
-use podium_telemetry::Page;
+use podium_telemetry::Exposition;
 use podium_telemetry::spans::Spans;
 
 use super::*;
@@ -17,7 +17,7 @@ fn sum(text: &str, name: &str, labels: &[&str]) -> f64 {
     own.map(|(_, value)| value.parse::<f64>().expect("a number")).sum()
 }
 
-async fn metrics(server: &Running) -> String {
+async fn metrics(server: &TestServer) -> String {
     let (code, headers, text) = server.get("/metrics", &[]).await;
     assert_eq!(code, 200, "{text}");
     assert_eq!(headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
@@ -121,12 +121,12 @@ async fn a_webhook_that_is_not_there_is_counted_by_its_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_is_a_span_of_its_clients_trace_unless_that_is_a_stranger() {
-    struct Nothing;
-    impl MoreMetrics for Nothing {
-        fn write(&self, _: &mut Page, _: &View) {}
+    struct NoMetrics;
+    impl ExtraMetrics for NoMetrics {
+        fn write(&self, _: &mut Exposition, _: &View) {}
     }
     let (server, spans) = (server().await, Arc::new(Spans::default()));
-    server.server.observe_by(Arc::new(Nothing), Arc::clone(&spans));
+    server.server.observe_by(Arc::new(NoMetrics), Arc::clone(&spans));
     let parent = [("traceparent", "00-000000000000000000000000000000ab-00000000000000cd-01")];
     let path = format!("{CONFIG_MAPS}/c?pretty=canary");
     server.get(&path, &parent).await;

@@ -17,15 +17,15 @@ const SERVICES: &str = "/api/v1/namespaces/default/services";
 const NODES: &str = "/api/v1/nodes";
 
 /// Pods with a site at port 80, the same by TLS at 443, an echo by WebSocket at 81, and nobody elsewhere.
-struct Sites(Arc<ServerConfig>);
+struct FakeBackends(Arc<ServerConfig>);
 
-impl PodStreams for Sites {
+impl PodStreams for FakeBackends {
     fn logs<'a>(
         &'a self,
         pod: &'a Value,
         options: LogOptions,
     ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
-        Scripted.logs(pod, options)
+        FakePodStreams.logs(pod, options)
     }
 
     fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
@@ -95,8 +95,9 @@ async fn repeat(stream: DuplexStream) {
     }
 }
 
-async fn sites() -> Running {
-    let server = Running::start(Arc::new(Sites(Arc::new(pki::Pki::new().server_config())))).await;
+async fn sites() -> TestServer {
+    let server =
+        TestServer::start(Arc::new(FakeBackends(Arc::new(pki::Pki::new().server_config())))).await;
     let spec = json!({"nodeName": "n", "containers": [{"name": "c", "image": "i", "ports": [{"containerPort": 80}]}]});
     for (name, address) in [("p", "10.244.0.7"), ("q", "10.244.0.8")] {
         let pod = json!({"metadata": {"name": name}, "spec": spec});

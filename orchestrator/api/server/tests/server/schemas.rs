@@ -1,9 +1,9 @@
 //! One version of a custom kind: what its schema makes of requests, and how it is published.
 
-#[path = "schemas/published.rs"]
-mod published;
+#[path = "schemas/openapi.rs"]
+mod openapi;
 
-use super::custom::DEFINITIONS;
+use super::crds::DEFINITIONS;
 use super::*;
 
 const FOOS: &str = "/apis/example.org/v1/namespaces/default/foos";
@@ -45,7 +45,7 @@ fn with_bars() -> Value {
 }
 
 /// Stores a definition, new or changed.
-async fn define(server: &Running, crd: &Value) {
+async fn define(server: &TestServer, crd: &Value) {
     let mut crd = crd.clone();
     crd["apiVersion"] = json!("apiextensions.k8s.io/v1");
     let path = format!("{DEFINITIONS}/{}?fieldManager=test", object::name(&crd));
@@ -53,14 +53,14 @@ async fn define(server: &Running, crd: &Value) {
     assert!(code < 300, "{text}");
 }
 
-async fn serving(crd: &Value) -> Running {
+async fn serving(crd: &Value) -> TestServer {
     let server = server().await;
     define(&server, crd).await;
     server
 }
 
 /// Applies YAML to the Foo `a`, strictly; its first line is the fifth.
-async fn apply(server: &Running, manager: &str, rest: &str) -> (u16, Value) {
+async fn apply(server: &TestServer, manager: &str, rest: &str) -> (u16, Value) {
     let body = format!("apiVersion: example.org/v1\nkind: Foo\nmetadata:\n  name: a\n{rest}");
     let path = format!("{FOO}?fieldManager={manager}&fieldValidation=Strict");
     let (code, _, text) = server.call("PATCH", &path, &[APPLY], &body).await;
@@ -68,7 +68,7 @@ async fn apply(server: &Running, manager: &str, rest: &str) -> (u16, Value) {
 }
 
 /// Makes a Foo as kubectl does.
-async fn create(server: &Running, mut object: Value) -> (u16, Value) {
+async fn create(server: &TestServer, mut object: Value) -> (u16, Value) {
     object["metadata"]["generateName"] = json!("foo-");
     let path = format!("{FOOS}?fieldValidation=Strict");
     let (code, _, text) = server.call("POST", &path, &[], &object.to_string()).await;

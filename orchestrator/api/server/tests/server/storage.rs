@@ -6,13 +6,13 @@ const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 
-async fn post(server: &Running, path: &str, name: &str, mut object: Value) -> (u16, Value) {
+async fn post(server: &TestServer, path: &str, name: &str, mut object: Value) -> (u16, Value) {
     object["metadata"]["name"] = json!(name);
     let (code, _, text) = server.call("POST", path, &[], &object.to_string()).await;
     (code, parsed(&text))
 }
 
-async fn patch(server: &Running, path: &str, patch: Value) -> (u16, Value) {
+async fn patch(server: &TestServer, path: &str, patch: Value) -> (u16, Value) {
     let (code, _, text) = server.call("PATCH", path, &[MERGE], &patch.to_string()).await;
     (code, parsed(&text))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use podium_api::http::{Allowance, Limits};
+use podium_api::http::{ClientLimits, Limits};
 
 use super::client::THREAD;
 use super::*;
@@ -15,7 +15,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const PROTOBUF: (&str, &str) = ("content-type", "application/vnd.kubernetes.protobuf");
 
 /// An account, and the header with a token of it that is bound to a new pod.
-async fn enter(server: &Running) -> String {
+async fn enter(server: &TestServer) -> String {
     server.create(ACCOUNTS, &json!({"metadata": {"name": "robot"}})).await;
     let spec = json!({"serviceAccountName": "robot", "containers": [{"name": "c", "image": "i"}]});
     server.create(PODS, &json!({"metadata": {"name": "p"}, "spec": spec})).await;
@@ -25,7 +25,7 @@ async fn enter(server: &Running) -> String {
     format!("Bearer {}", answer["status"]["token"].as_str().expect("a token"))
 }
 
-async fn code(server: &Running, header: &str, path: &str) -> u16 {
+async fn code(server: &TestServer, header: &str, path: &str) -> u16 {
     let asked = request("GET", path, &[("authorization", header)], "");
     server.send(None, asked).await.expect("an answer").status().as_u16()
 }
@@ -92,9 +92,9 @@ async fn kubectl_asks_for_a_token_in_protobuf() {
 async fn who_has_shown_a_token_is_no_stranger_any_more() {
     let limits = Limits::default();
     let short = Duration::from_millis(300);
-    let strangers = Allowance { idle: short, ..limits.strangers };
+    let strangers = ClientLimits { idle: short, ..limits.strangers };
     let server =
-        Running::start_within(Limits { strangers, ..limits }, Arc::new(NoPodStreams)).await;
+        TestServer::start_within(Limits { strangers, ..limits }, Arc::new(NoPodStreams)).await;
     let header = enter(&server).await;
     let stream = TokioIo::new(server.connect(None).await.expect("connected"));
     let (mut sender, connection) =

@@ -6,7 +6,7 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step};
 
 use super::*;
-use crate::webhook::{Answer, Webhook};
+use crate::webhook::{Webhook, WebhookReply};
 
 #[path = "webhooks/conditions.rs"]
 mod conditions;
@@ -64,7 +64,7 @@ fn pod(name: &str) -> Value {
     json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "c", "image": "i"}]}})
 }
 
-impl Running {
+impl TestServer {
     async fn register(&self, kind: &str, name: &str, entry: Value) -> Value {
         let metadata = json!({"name": name, "labels": {"of": "test"}});
         self.create(kind, &json!({"metadata": metadata, "webhooks": [entry]})).await
@@ -170,7 +170,7 @@ async fn no_webhook_is_asked_about_webhooks_or_about_what_the_cluster_lives_by()
         .await
         .expect("it leads");
     let call = async |step| {
-        podium_api::calls::make(pipeline, &podium_api::User::system("node:n"), step).await
+        podium_api::step_executor::make(pipeline, &podium_api::User::system("node:n"), step).await
     };
     let object = json!({"metadata": {"name": "n"}});
     call(Step::Create { resource: resources::NODES, object }).await.expect("a node registers");

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use podium_cel::expressions::{Evaluation, Expressions as _};
+use podium_cel::expressions::{CelEngine as _, Evaluation};
 use podium_cel::{Limits, Pool};
 use tokio::runtime::{Handle, Runtime};
 

@@ -9,14 +9,16 @@ use hyper::body::{Bytes, Incoming};
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
 use podium_api::authentication::tokens;
-use podium_api::callbacks::Https;
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::http::{Limits, OpenPath, Server, serve};
 use podium_api::pipeline::Config;
-use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::PodStreams;
+use podium_api::webhook_client::HttpsClient;
 use podium_api::{Pipeline, bootstrap};
 use podium_store::disk::os::OsDisk;
-use podium_store::{Alone, Member, MemberId, Store, StoreHandle, TokioRuntime, TransactionId};
+use podium_store::{
+    Member, MemberId, NoTransport, Store, StoreHandle, TokioRuntime, TransactionId,
+};
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::oneshot;
@@ -35,7 +37,7 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 pub const THREAD: &str = "/thread";
 
 /// A running server. Its files go with it.
-pub struct Running {
+pub struct TestServer {
     pub pki: Pki,
     pub address: SocketAddr,
     pub server: Arc<Server>,
@@ -45,7 +47,7 @@ pub struct Running {
     _folder: tempfile::TempDir,
 }
 
-impl Running {
+impl TestServer {
     pub async fn start(streams: Arc<dyn PodStreams>) -> Self {
         Self::start_within(Limits::default(), streams).await
     }
@@ -65,12 +67,13 @@ impl Running {
         let me = MemberId(1);
         let disk = Arc::new(OsDisk::open(folder.path().join("store")).expect("a disk"));
         let config = podium_store::Config::new(me);
-        let store =
-            Store::<TokioRuntime>::open(config, disk, Arc::new(Alone)).await.expect("a store");
+        let store = Store::<TokioRuntime>::open(config, disk, Arc::new(NoTransport))
+            .await
+            .expect("a store");
         store.initialise(vec![Member { id: me, public_key: Vec::new() }]).await.expect("new");
         let store: Arc<dyn StoreHandle> = Arc::new(store);
         let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
-        let https = Https::new(Arc::clone(&store));
+        let https = HttpsClient::new(Arc::clone(&store));
         https.reach_pods_by(Arc::clone(&streams));
         let pipeline = Pipeline::new(store, clock, ids, Config::default())
             .with_callbacks(Arc::new(https))

@@ -29,9 +29,9 @@ use tokio_rustls::{TlsAcceptor, rustls};
 
 /// See the module. It is every pod, and its certificate is for the Service `api` of `default`.
 #[derive(Clone)]
-pub struct Extension(pub Arc<Inside>);
+pub struct ExtensionServer(pub Arc<ExtensionState>);
 
-pub struct Inside {
+pub struct ExtensionState {
     /// Who vouches for it, in PEM.
     pub authority: String,
     certificate: (CertificateDer<'static>, KeyPair),
@@ -47,7 +47,7 @@ pub struct Inside {
 
 type Body = StreamBody<BoxStream<'static, std::io::Result<Frame<Bytes>>>>;
 
-impl Extension {
+impl ExtensionServer {
     pub fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -56,7 +56,7 @@ impl Extension {
         let authority = params.self_signed(&signing).expect("a certificate").pem();
         let own = CertificateParams::new(["api.default.svc".to_owned()]).expect("a name");
         let own = own.signed_by(&key, &Issuer::new(params, signing)).expect("a certificate");
-        Self(Arc::new(Inside {
+        Self(Arc::new(ExtensionState {
             authority,
             certificate: (own.der().clone(), key),
             cluster: OnceLock::new(),
@@ -216,7 +216,7 @@ fn with(mut answer: Response<Body>, lines: &[(&'static str, &str)]) -> Response<
     answer
 }
 
-impl PodStreams for Extension {
+impl PodStreams for ExtensionServer {
     fn reach<'a>(&'a self, _: &'a Value, _: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         let (ours, theirs) = tokio::io::duplex(16 * 1024);
         tokio::spawn(self.clone().serve(theirs));

@@ -24,7 +24,7 @@ use tokio_rustls::{TlsAcceptor, rustls};
 pub const SERVICE_NAME: &str = "hook.default.svc";
 
 /// What it does with a request.
-pub enum Answer {
+pub enum WebhookReply {
     Json(Value),
     /// A status and a body.
     Raw(u16, &'static str),
@@ -38,7 +38,7 @@ pub enum Answer {
     Late(Duration, Value),
 }
 
-impl From<Value> for Answer {
+impl From<Value> for WebhookReply {
     fn from(body: Value) -> Self {
         Self::Json(body)
     }
@@ -54,7 +54,7 @@ pub struct Webhook {
 }
 
 struct Shared {
-    answer: Box<dyn Fn(&Value) -> Answer + Send + Sync>,
+    answer: Box<dyn Fn(&Value) -> WebhookReply + Send + Sync>,
     asked: watch::Sender<Vec<Value>>,
     released: watch::Sender<bool>,
     connections: Mutex<JoinSet<()>>,
@@ -64,7 +64,7 @@ struct Shared {
 
 impl Webhook {
     /// One whose certificate an authority has signed. `answer` gets the body; null if that is no JSON.
-    pub async fn start<A: Into<Answer>>(
+    pub async fn start<A: Into<WebhookReply>>(
         answer: impl Fn(&Value) -> A + Send + Sync + 'static,
     ) -> Self {
         let mut params = CertificateParams::default();
@@ -83,7 +83,7 @@ impl Webhook {
     }
 
     /// One with this certificate.
-    pub async fn showing<A: Into<Answer>>(
+    pub async fn showing<A: Into<WebhookReply>>(
         certificate: &rcgen::Certificate,
         key: &KeyPair,
         authority: String,
@@ -189,21 +189,21 @@ async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> hyper::Resul
     let whole = |text: String| stream::iter([Bytes::from(text)]).boxed();
     let mut response = Response::builder();
     let (status, parts) = match answer {
-        Answer::Redirect(url) => {
+        WebhookReply::Redirect(url) => {
             response = response.header("location", url);
             (302, whole(String::new()))
         }
-        Answer::Json(body) => (200, whole(body.to_string())),
-        Answer::Raw(status, text) => (status, whole(text.to_owned())),
-        Answer::Held(body) => {
+        WebhookReply::Json(body) => (200, whole(body.to_string())),
+        WebhookReply::Raw(status, text) => (status, whole(text.to_owned())),
+        WebhookReply::Held(body) => {
             let _ = shared.released.subscribe().wait_for(|released| *released).await;
             (200, whole(body.to_string()))
         }
-        Answer::Late(time, body) => {
+        WebhookReply::Late(time, body) => {
             tokio::time::sleep(time).await;
             (200, whole(body.to_string()))
         }
-        Answer::Flood(bytes) => {
+        WebhookReply::Flood(bytes) => {
             let part = move |_| {
                 shared.flooded_bytes.fetch_add(PART.len(), Ordering::Relaxed);
                 Bytes::from_static(PART)

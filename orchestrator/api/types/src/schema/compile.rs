@@ -6,23 +6,23 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::owners::{self, Owners};
+use super::ownership::{self, Owners};
 use super::structural::{EMBEDDED, HEAD, INT_OR_STRING, MAP_TYPE, PRESERVE};
-use super::tree::{Field, Shape, Tree, Type, Wire};
+use super::tree::{Field, FieldType, ProtobufField, Tree, Type};
 use crate::kind::Name;
 
 pub(super) const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 /// The tree, and the shape of whole objects in it.
-pub(super) fn compile(definition: &str, schema: &Value) -> (Tree, Shape) {
+pub(super) fn compile(definition: &str, schema: &Value) -> (Tree, FieldType) {
     let mut types = Types::default();
     let root = types.object(definition, schema, true);
     (Tree::new(types.all), root)
 }
 
-fn field(name: &str, shape: Shape) -> Field {
+fn field(name: &str, shape: FieldType) -> Field {
     let name = Name::Owned(name.to_owned());
-    Field { name, shape, merge: None, owners: Owners::Usual, wire: Wire::default() }
+    Field { name, shape, merge: None, owners: Owners::Usual, wire: ProtobufField::default() }
 }
 
 #[derive(Default)]
@@ -34,13 +34,13 @@ struct Types {
 
 impl Types {
     /// The same shape with the types that it refers to in this tree.
-    fn borrow(&mut self, shape: &Shape) -> Shape {
+    fn borrow(&mut self, shape: &FieldType) -> FieldType {
         match shape {
-            Shape::List(items) => Shape::List(Box::new(self.borrow(items))),
-            Shape::Map(values) => Shape::Map(Box::new(self.borrow(values))),
-            Shape::Object(index) => {
+            FieldType::List(items) => FieldType::List(Box::new(self.borrow(items))),
+            FieldType::Map(values) => FieldType::Map(Box::new(self.borrow(values))),
+            FieldType::Object(index) => {
                 if let Some(known) = self.borrowed.get(index) {
-                    return Shape::Object(*known);
+                    return FieldType::Object(*known);
                 }
                 let ty = Tree::built_in().ty(*index);
                 // Its place is taken first: a type may refer to itself.
@@ -52,24 +52,24 @@ impl Types {
                 let fields = fields.collect();
                 self.all[place] = Type::new(ty.definition.clone(), fields);
                 self.all[place].whole = ty.whole;
-                Shape::Object(place)
+                FieldType::Object(place)
             }
             plain => plain.clone(),
         }
     }
 
     fn field(&mut self, name: &str, schema: &Value) -> Field {
-        Field { owners: owners::of_custom(schema), ..field(name, self.shape(schema)) }
+        Field { owners: ownership::of_custom(schema), ..field(name, self.shape(schema)) }
     }
 
     /// `is_resource`: whether it says what it is, and has metadata.
-    fn object(&mut self, definition: &str, schema: &Value, is_resource: bool) -> Shape {
+    fn object(&mut self, definition: &str, schema: &Value, is_resource: bool) -> FieldType {
         let properties = schema["properties"].as_object().into_iter().flatten();
         let own = properties.filter(|(name, _)| !is_resource || !HEAD.contains(&name.as_str()));
         let mut fields: Vec<_> = own.map(|(name, schema)| self.field(name, schema)).collect();
         if is_resource {
             let metadata = self.borrow(Tree::built_in().root(METADATA));
-            let shapes = [Shape::String, Shape::String, metadata];
+            let shapes = [FieldType::String, FieldType::String, metadata];
             fields.extend(HEAD.iter().zip(shapes).map(|(name, shape)| field(name, shape)));
         }
         let mut ty = Type::new(definition.to_owned().into(), fields);
@@ -79,24 +79,24 @@ impl Types {
             ty.others = Some(Box::new(self.field("", others)));
         }
         self.all.push(ty);
-        Shape::Object(self.all.len() - 1)
+        FieldType::Object(self.all.len() - 1)
     }
 
-    fn shape(&mut self, schema: &Value) -> Shape {
+    fn shape(&mut self, schema: &Value) -> FieldType {
         let is_resource = schema[EMBEDDED] == true;
         let says = |word: &&str| !schema[*word].is_null();
         let is_free = schema[PRESERVE] == true
             && !is_resource
             && !["properties", "additionalProperties", MAP_TYPE].iter().any(says);
         match schema["type"].as_str() {
-            _ if schema[INT_OR_STRING] == true => Shape::IntOrString,
-            Some("string") => Shape::String,
-            Some("boolean") => Shape::Bool,
-            Some("integer") => Shape::Int64,
-            Some("number") => Shape::Double,
-            Some("array") => Shape::List(Box::new(self.shape(&schema["items"]))),
+            _ if schema[INT_OR_STRING] == true => FieldType::IntOrString,
+            Some("string") => FieldType::String,
+            Some("boolean") => FieldType::Bool,
+            Some("integer") => FieldType::Int64,
+            Some("number") => FieldType::Double,
+            Some("array") => FieldType::List(Box::new(self.shape(&schema["items"]))),
             Some("object") if !is_free => self.object("", schema, is_resource),
-            _ => Shape::Any,
+            _ => FieldType::Any,
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use super::Schema;
 use super::merge::Merge;
-use super::owners::{Owners, Parts};
-use super::tree::{Shape, Tree};
+use super::ownership::{Granularity, Owners};
+use super::tree::{FieldType, Tree};
 
 /// How a strategic merge patch treats a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum Strategy {
 #[derive(Debug, Clone, Copy)]
 pub struct Cursor<'a> {
     tree: &'a Tree,
-    shape: &'a Shape,
+    shape: &'a FieldType,
     merge: Option<Merge>,
     owners: &'a Owners,
 }
@@ -34,13 +34,13 @@ impl<'a> Cursor<'a> {
     #[must_use]
     pub fn field(self, name: &str) -> Option<Self> {
         match self.shape {
-            Shape::Object(index) => {
+            FieldType::Object(index) => {
                 let ty = self.tree.ty(*index);
                 let field = ty.field(name).or(ty.others.as_deref())?;
                 let (shape, merge, owners) = (&field.shape, field.merge, &field.owners);
                 Some(Self { shape, merge, owners, ..self })
             }
-            Shape::Map(_) => self.item(),
+            FieldType::Map(_) => self.item(),
             _ => None,
         }
     }
@@ -49,7 +49,7 @@ impl<'a> Cursor<'a> {
     #[must_use]
     pub fn item(self) -> Option<Self> {
         match self.shape {
-            Shape::List(items) | Shape::Map(items) => {
+            FieldType::List(items) | FieldType::Map(items) => {
                 Some(Self { shape: items, merge: None, owners: &Owners::Usual, ..self })
             }
             _ => None,
@@ -58,7 +58,7 @@ impl<'a> Cursor<'a> {
 
     /// The schema definition of this object, such as `io.k8s.api.core.v1.PodSpec`.
     pub(crate) fn definition(self) -> Option<&'a str> {
-        let Shape::Object(index) = self.shape else { return None };
+        let FieldType::Object(index) = self.shape else { return None };
         Some(&self.tree.ty(*index).definition)
     }
 
@@ -74,13 +74,13 @@ impl<'a> Cursor<'a> {
 
     #[cfg(test)]
     pub(crate) fn field_names(self) -> Vec<&'a str> {
-        let Shape::Object(index) = self.shape else { return Vec::new() };
+        let FieldType::Object(index) = self.shape else { return Vec::new() };
         self.tree.ty(*index).fields().iter().map(|it| &*it.name).collect()
     }
 
     /// What has owners of its own here.
     #[must_use]
-    pub fn parts(self) -> Parts<'a> {
+    pub fn parts(self) -> Granularity<'a> {
         self.owners.parts(self.shape, |index| self.tree.ty(index))
     }
 
@@ -103,7 +103,7 @@ impl<'a> Cursor<'a> {
     #[must_use]
     pub fn strategy(self) -> Strategy {
         match self.shape {
-            Shape::List(_) | Shape::Any if !self.merge.is_some_and(|merge| merge.merge) => {
+            FieldType::List(_) | FieldType::Any if !self.merge.is_some_and(|merge| merge.merge) => {
                 Strategy::Replace
             }
             _ => Strategy::Merge,
@@ -119,19 +119,19 @@ impl<'a> Cursor<'a> {
     /// Whether a list stands here.
     #[must_use]
     pub fn is_list(self) -> bool {
-        matches!(self.shape, Shape::List(_))
+        matches!(self.shape, FieldType::List(_))
     }
 
     /// Whether an object with free keys stands here.
     #[must_use]
     pub fn is_map(self) -> bool {
-        matches!(self.shape, Shape::Map(_))
+        matches!(self.shape, FieldType::Map(_))
     }
 
     /// Whether an object with known fields stands here.
     #[must_use]
     pub fn is_object(self) -> bool {
-        matches!(self.shape, Shape::Object(_))
+        matches!(self.shape, FieldType::Object(_))
     }
 }
 

@@ -1,14 +1,14 @@
 //! Decoding by the field tree.
 
 mod context;
-pub(super) mod custom;
+pub(super) mod custom_resource;
 
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::tree::{Other, Shape, Tree};
+use super::tree::{AlternativeType, FieldType, Tree};
 use crate::kind::Kind;
 use crate::quantity::Quantity;
 use crate::time;
@@ -68,7 +68,7 @@ pub fn decode(
     validation: FieldValidation,
 ) -> Result<Decoded, DecodeError> {
     if let Some(node) = kind.schema.structure() {
-        return custom::decode(node, bytes, validation);
+        return custom_resource::decode(node, bytes, validation);
     }
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let mut context = Context::new(kind.schema.tree());
@@ -89,7 +89,7 @@ pub fn check(
     validation: FieldValidation,
 ) -> Result<Decoded, DecodeError> {
     if let Some(node) = kind.schema.structure() {
-        return custom::check(node, object, validation);
+        return custom_resource::check(node, object, validation);
     }
     let mut context = Context::new(kind.schema.tree());
     let object = Seed { shape: kind.schema.root(), context: &mut context }
@@ -100,7 +100,7 @@ pub fn check(
 
 /// One value to be read, by its shape. Gives `None` for null and for what does not fit.
 struct Seed<'c, 't> {
-    shape: &'t Shape,
+    shape: &'t FieldType,
     context: &'c mut Context<'t>,
 }
 
@@ -115,13 +115,13 @@ impl<'de> DeserializeSeed<'de> for Seed<'_, '_> {
 impl<'t> Seed<'_, 't> {
     fn number(self, number: serde_json::Number) -> Option<Value> {
         let fits = match self.shape {
-            Shape::Int32 => number.as_i64().is_some_and(|number| i32::try_from(number).is_ok()),
-            Shape::Int64 => number.is_i64(),
-            Shape::IntOrString => {
+            FieldType::Int32 => number.as_i64().is_some_and(|number| i32::try_from(number).is_ok()),
+            FieldType::Int64 => number.is_i64(),
+            FieldType::IntOrString => {
                 number.as_i64().is_some_and(|number| i32::try_from(number).is_ok())
             }
-            Shape::Double | Shape::Any => true,
-            Shape::Quantity => return self.quantity(&number.to_string()),
+            FieldType::Double | FieldType::Any => true,
+            FieldType::Quantity => return self.quantity(&number.to_string()),
             _ => {
                 self.context.mismatch("number", self.shape);
                 return None;
@@ -146,9 +146,9 @@ impl<'t> Seed<'_, 't> {
 
     fn text(self, text: String) -> Option<Value> {
         let printed = match self.shape {
-            Shape::String | Shape::IntOrString | Shape::Any => text,
-            Shape::Quantity => return self.quantity(&text),
-            Shape::Time | Shape::MicroTime => {
+            FieldType::String | FieldType::IntOrString | FieldType::Any => text,
+            FieldType::Quantity => return self.quantity(&text),
+            FieldType::Time | FieldType::MicroTime => {
                 let Some(time) = time::parse_time(&text) else {
                     let reason = format!(
                         "parsing time {} as \"2006-01-02T15:04:05Z07:00\": not a time",
@@ -157,13 +157,13 @@ impl<'t> Seed<'_, 't> {
                     self.context.unreadable(&reason);
                     return None;
                 };
-                if *self.shape == Shape::Time {
+                if *self.shape == FieldType::Time {
                     time::print_time(time)
                 } else {
                     time::print_micro_time(time)
                 }
             }
-            Shape::Bytes => match check_base64(&text) {
+            FieldType::Bytes => match check_base64(&text) {
                 Ok(text) => text,
                 Err(reason) => {
                     self.context.unreadable(&reason);
@@ -211,7 +211,7 @@ impl<'t> Seed<'_, 't> {
 
     fn entries<'de, A: MapAccess<'de>>(
         self,
-        shape: &'t Shape,
+        shape: &'t FieldType,
         mut map: A,
     ) -> Result<Map<String, Value>, A::Error> {
         let mut object = Map::new();
@@ -240,7 +240,10 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<Self::Value, E> {
-        if matches!(self.shape, Shape::Bool | Shape::Any | Shape::Either(_, Other::Bool)) {
+        if matches!(
+            self.shape,
+            FieldType::Bool | FieldType::Any | FieldType::Either(_, AlternativeType::Bool)
+        ) {
             return Ok(Some(Value::Bool(value)));
         }
         self.context.mismatch("bool", self.shape);
@@ -268,8 +271,8 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
-        let Shape::List(shape) = self.shape else {
-            if matches!(self.shape, Shape::Any | Shape::Either(_, Other::List)) {
+        let FieldType::List(shape) = self.shape else {
+            if matches!(self.shape, FieldType::Any | FieldType::Either(_, AlternativeType::List)) {
                 let mut list = Vec::new();
                 while let Some(item) = items.next_element()? {
                     list.push(item);
@@ -294,9 +297,9 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let object = match self.shape {
-            Shape::Object(index) | Shape::Either(index, _) => self.fields(*index, map)?,
-            Shape::Map(shape) => self.entries(shape, map)?,
-            Shape::Any => {
+            FieldType::Object(index) | FieldType::Either(index, _) => self.fields(*index, map)?,
+            FieldType::Map(shape) => self.entries(shape, map)?,
+            FieldType::Any => {
                 let mut object = Map::new();
                 while let Some((key, value)) = map.next_entry()? {
                     object.insert(key, value);
@@ -329,15 +332,19 @@ fn check_base64(text: &str) -> Result<String, String> {
 }
 
 /// What Go puts where a list or a map has a null.
-fn zero(shape: &Shape) -> Value {
+fn zero(shape: &FieldType) -> Value {
     match shape {
-        Shape::Any | Shape::Time | Shape::MicroTime => Value::Null,
-        Shape::String | Shape::Bytes => Value::from(""),
-        Shape::Bool => Value::from(false),
-        Shape::Int32 | Shape::Int64 | Shape::Double | Shape::IntOrString => Value::from(0),
-        Shape::Quantity => Value::from("0"),
-        Shape::List(_) => Value::Array(Vec::new()),
-        Shape::Map(_) | Shape::Object(_) | Shape::Either(..) => Value::Object(Map::new()),
+        FieldType::Any | FieldType::Time | FieldType::MicroTime => Value::Null,
+        FieldType::String | FieldType::Bytes => Value::from(""),
+        FieldType::Bool => Value::from(false),
+        FieldType::Int32 | FieldType::Int64 | FieldType::Double | FieldType::IntOrString => {
+            Value::from(0)
+        }
+        FieldType::Quantity => Value::from("0"),
+        FieldType::List(_) => Value::Array(Vec::new()),
+        FieldType::Map(_) | FieldType::Object(_) | FieldType::Either(..) => {
+            Value::Object(Map::new())
+        }
     }
 }
 

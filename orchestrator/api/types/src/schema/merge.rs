@@ -18,7 +18,7 @@ pub struct Merge {
 }
 
 /// A type, by its short name (no two served types of one name differ), a field of it, and how that is merged.
-pub type Mark = (&'static str, &'static str, Merge);
+pub type MergeMarker = (&'static str, &'static str, Merge);
 
 /// Items merged by a key.
 pub(crate) const fn by(key: &'static str) -> Merge {
@@ -39,7 +39,7 @@ pub(crate) const fn retain() -> Merge {
 }
 
 /// What all kinds share.
-const METADATA: [Mark; 2] =
+const METADATA: [MergeMarker; 2] =
     [("ObjectMeta", "ownerReferences", by("uid")), ("ObjectMeta", "finalizers", SET)];
 
 /// The mark of a field of a type.

@@ -14,10 +14,10 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use super::tree::{Field, Other, Shape, Tree, Type};
-use super::{Schema, structural, weight};
+use super::tree::{AlternativeType, Field, FieldType, Tree, Type};
+use super::{Schema, decoded_size, structural};
 use crate::kind::Kind;
-use crate::protobuf::{self, Fields, Raw, Truncated};
+use crate::protobuf::{self, Fields, Truncated, WireValue};
 use crate::time;
 
 /// What every body begins with.
@@ -76,7 +76,7 @@ impl Schema {
         if self.is_custom() {
             return false;
         }
-        let Shape::Object(index) = self.root() else { return false };
+        let FieldType::Object(index) = self.root() else { return false };
         self.tree().ty(*index).fields().iter().any(|field| field.wire.way != 0)
     }
 }
@@ -88,7 +88,7 @@ impl Schema {
 pub fn read_protobuf(kind: &Kind, body: &[u8]) -> Result<Value, ProtobufError> {
     let envelope = Envelope::read(body)?;
     let mut object = Map::new();
-    if let Shape::Object(index) = kind.schema.root()
+    if let FieldType::Object(index) = kind.schema.root()
         && (envelope.kind.is_empty() || envelope.kind == kind.name)
     {
         let tree = kind.schema.tree();
@@ -117,12 +117,12 @@ impl<'a> Envelope<'a> {
         let mut envelope = Self::default();
         for field in Fields::of(body) {
             match field? {
-                (1, Raw::Bytes(what)) => {
+                (1, WireValue::Bytes(what)) => {
                     envelope.api_version = text(part(what, 1)?)?;
                     envelope.kind = text(part(what, 2)?)?;
                 }
-                (2, Raw::Bytes(message)) => envelope.message = message,
-                (3, Raw::Bytes(encoding)) if !encoding.is_empty() => {
+                (2, WireValue::Bytes(message)) => envelope.message = message,
+                (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => {
                     let encoding = String::from_utf8_lossy(encoding).into_owned();
                     return Err(ProtobufError::Encoding(encoding));
                 }
@@ -145,7 +145,7 @@ impl<'t> Reader<'t> {
     /// Counts memory that is about to be taken.
     fn weigh(&mut self, bytes: usize) -> Result<(), ProtobufError> {
         self.weight_bytes += bytes;
-        if self.weight_bytes > weight::BYTES_MAX {
+        if self.weight_bytes > decoded_size::BYTES_MAX {
             return Err(ProtobufError::new("the message has too many parts"));
         }
         Ok(())
@@ -159,7 +159,7 @@ impl<'t> Reader<'t> {
         if self.depth == DEEPEST {
             return Err(ProtobufError::new("the message is too deep"));
         }
-        self.weigh(weight::MAP_BYTES)?;
+        self.weigh(decoded_size::MAP_BYTES)?;
         self.depth += 1;
         let mut object = Map::new();
         self.fields(self.tree.ty(index), 0, message, &mut object)?;
@@ -178,13 +178,13 @@ impl<'t> Reader<'t> {
         for field in Fields::of(message) {
             let (number, raw) = field?;
             match (find(ty, way, number), raw) {
-                (Found::Field(field), raw) => {
+                (FieldLookup::Field(field), raw) => {
                     self.field(field, raw, object).map_err(|error| error.within(&field.name))?;
                 }
-                (Found::Inline(way), Raw::Bytes(message)) => {
+                (FieldLookup::Inline(way), WireValue::Bytes(message)) => {
                     self.fields(ty, way, message, object)?;
                 }
-                (_, Raw::Number(0) | Raw::Fixed(0) | Raw::Bytes([])) => {}
+                (_, WireValue::Number(0) | WireValue::Fixed(0) | WireValue::Bytes([])) => {}
                 _ if self.unknown == MOST_UNKNOWN => {}
                 _ => {
                     self.unknown += 1;
@@ -199,27 +199,27 @@ impl<'t> Reader<'t> {
     fn field(
         &mut self,
         field: &'t Field,
-        raw: Raw<'_>,
+        raw: WireValue<'_>,
         object: &mut Map<String, Value>,
     ) -> Result<(), ProtobufError> {
         let name = || field.name.to_string();
         match &field.shape {
-            Shape::List(shape) => {
+            FieldType::List(shape) => {
                 let list = object.entry(name()).or_insert_with(|| Value::Array(Vec::new()));
                 let Value::Array(list) = list else { return Ok(()) };
                 match (&**shape, raw) {
-                    (Shape::Int32 | Shape::Int64, Raw::Bytes(packed)) => {
+                    (FieldType::Int32 | FieldType::Int64, WireValue::Bytes(packed)) => {
                         for number in protobuf::packed(packed) {
-                            self.weigh(weight::ITEM_BYTES)?;
+                            self.weigh(decoded_size::ITEM_BYTES)?;
                             list.push(number?.cast_signed().into());
                         }
                     }
                     (shape, raw) => list.push(self.value(shape, raw)?),
                 }
             }
-            Shape::Map(shape) => {
-                let Raw::Bytes(entry) = raw else { return Err(mismatch()) };
-                self.weigh(weight::ITEM_BYTES)?;
+            FieldType::Map(shape) => {
+                let WireValue::Bytes(entry) = raw else { return Err(mismatch()) };
+                self.weigh(decoded_size::ITEM_BYTES)?;
                 let key = text(part(entry, 1)?)?;
                 let value = match part(entry, 2)? {
                     Some(raw) => self.value(shape, raw).map_err(|error| error.within(&key))?,
@@ -242,37 +242,43 @@ impl<'t> Reader<'t> {
         Ok(())
     }
 
-    fn value(&mut self, shape: &'t Shape, raw: Raw<'_>) -> Result<Value, ProtobufError> {
-        self.weigh(weight::ITEM_BYTES)?;
+    fn value(&mut self, shape: &'t FieldType, raw: WireValue<'_>) -> Result<Value, ProtobufError> {
+        self.weigh(decoded_size::ITEM_BYTES)?;
         Ok(match (shape, raw) {
-            (Shape::Bool, Raw::Number(number)) => (number != 0).into(),
-            (Shape::Int32 | Shape::Int64, Raw::Number(number)) => number.cast_signed().into(),
-            (Shape::Double, Raw::Fixed(bits)) => structural::number(f64::from_bits(bits)),
-            (Shape::String, raw @ Raw::Bytes(_)) => text(Some(raw))?.into(),
-            (Shape::Bytes, Raw::Bytes(bytes)) => STANDARD.encode(bytes).into(),
-            (Shape::Time | Shape::MicroTime, Raw::Bytes(message)) => read_time(message)?,
-            (Shape::Quantity, Raw::Bytes(message)) => match text(part(message, 1)?)?.as_str() {
-                "" => "0".into(),
-                quantity => quantity.into(),
-            },
-            (Shape::IntOrString, Raw::Bytes(message)) => match part(message, 1)? {
-                None | Some(Raw::Number(0)) => number(part(message, 2)?)?.into(),
+            (FieldType::Bool, WireValue::Number(number)) => (number != 0).into(),
+            (FieldType::Int32 | FieldType::Int64, WireValue::Number(number)) => {
+                number.cast_signed().into()
+            }
+            (FieldType::Double, WireValue::Fixed(bits)) => structural::number(f64::from_bits(bits)),
+            (FieldType::String, raw @ WireValue::Bytes(_)) => text(Some(raw))?.into(),
+            (FieldType::Bytes, WireValue::Bytes(bytes)) => STANDARD.encode(bytes).into(),
+            (FieldType::Time | FieldType::MicroTime, WireValue::Bytes(message)) => {
+                read_time(message)?
+            }
+            (FieldType::Quantity, WireValue::Bytes(message)) => {
+                match text(part(message, 1)?)?.as_str() {
+                    "" => "0".into(),
+                    quantity => quantity.into(),
+                }
+            }
+            (FieldType::IntOrString, WireValue::Bytes(message)) => match part(message, 1)? {
+                None | Some(WireValue::Number(0)) => number(part(message, 2)?)?.into(),
                 Some(_) => text(part(message, 3)?)?.into(),
             },
-            (Shape::Any, Raw::Bytes(message)) => {
-                if let Some(Raw::Bytes(json)) = part(message, 1)? {
-                    self.weigh(weight::of_json(json))?;
+            (FieldType::Any, WireValue::Bytes(message)) => {
+                if let Some(WireValue::Bytes(json)) = part(message, 1)? {
+                    self.weigh(decoded_size::of_json(json))?;
                 }
                 read_json(message)?
             }
-            (Shape::Object(index), Raw::Bytes(message)) => {
+            (FieldType::Object(index), WireValue::Bytes(message)) => {
                 Value::Object(self.object(*index, message)?)
             }
-            (Shape::Either(index, other), Raw::Bytes(message)) => {
+            (FieldType::Either(index, other), WireValue::Bytes(message)) => {
                 self.either(*index, *other, message)?
             }
             // A list that is not a field's: Go gives it a type, and protobuf a message with its items.
-            (Shape::List(shape), Raw::Bytes(message)) => {
+            (FieldType::List(shape), WireValue::Bytes(message)) => {
                 let mut items = Vec::new();
                 for field in Fields::of(message) {
                     items.push(self.value(shape, field?.1)?);
@@ -287,38 +293,38 @@ impl<'t> Reader<'t> {
     fn either(
         &mut self,
         index: usize,
-        other: Other,
+        other: AlternativeType,
         message: &[u8],
     ) -> Result<Value, ProtobufError> {
-        let object = if other == Other::Bool { 2 } else { 1 };
+        let object = if other == AlternativeType::Bool { 2 } else { 1 };
         match (part(message, object)?, other) {
-            (Some(Raw::Bytes(message)), _) => self.object(index, message).map(Value::Object),
+            (Some(WireValue::Bytes(message)), _) => self.object(index, message).map(Value::Object),
             (Some(_), _) => Err(mismatch()),
-            (None, Other::Bool) => Ok((number(part(message, 1)?)? != 0).into()),
-            (None, Other::List) => Ok(Value::Array(Vec::new())),
+            (None, AlternativeType::Bool) => Ok((number(part(message, 1)?)? != 0).into()),
+            (None, AlternativeType::List) => Ok(Value::Array(Vec::new())),
         }
     }
 }
 
-enum Found<'t> {
+enum FieldLookup<'t> {
     Field(&'t Field),
     /// The message of a struct that JSON has inline, with the way to it.
     Inline(u32),
     Nothing,
 }
 
-fn find(ty: &Type, way: u32, number: u32) -> Found<'_> {
-    let Ok(number) = u8::try_from(number) else { return Found::Nothing };
+fn find(ty: &Type, way: u32, number: u32) -> FieldLookup<'_> {
+    let Ok(number) = u8::try_from(number) else { return FieldLookup::Nothing };
     let way = way << u8::BITS | u32::from(number);
     let below = |field: &Field| {
         (1..u32::BITS / u8::BITS).any(|up| field.wire.way >> up.saturating_mul(u8::BITS) == way)
     };
     if let Some(field) = ty.fields().iter().find(|field| field.wire.way == way) {
-        Found::Field(field)
+        FieldLookup::Field(field)
     } else if ty.fields().iter().any(below) {
-        Found::Inline(way)
+        FieldLookup::Inline(way)
     } else {
-        Found::Nothing
+        FieldLookup::Nothing
     }
 }
 
@@ -336,7 +342,7 @@ pub(super) fn is_zero(value: &Value) -> bool {
 }
 
 /// The field of that number in a small message.
-fn part(message: &[u8], number: u32) -> Result<Option<Raw<'_>>, Truncated> {
+fn part(message: &[u8], number: u32) -> Result<Option<WireValue<'_>>, Truncated> {
     let mut found = None;
     for field in Fields::of(message) {
         let (at, raw) = field?;
@@ -347,20 +353,20 @@ fn part(message: &[u8], number: u32) -> Result<Option<Raw<'_>>, Truncated> {
     Ok(found)
 }
 
-fn text(raw: Option<Raw<'_>>) -> Result<String, ProtobufError> {
+fn text(raw: Option<WireValue<'_>>) -> Result<String, ProtobufError> {
     let bytes = match raw {
         None => return Ok(String::new()),
-        Some(Raw::Bytes(bytes)) => bytes,
+        Some(WireValue::Bytes(bytes)) => bytes,
         Some(_) => return Err(mismatch()),
     };
     let text = str::from_utf8(bytes).map_err(|_| ProtobufError::new("the text is not UTF-8"))?;
     Ok(text.to_owned())
 }
 
-fn number(raw: Option<Raw<'_>>) -> Result<i64, ProtobufError> {
+fn number(raw: Option<WireValue<'_>>) -> Result<i64, ProtobufError> {
     match raw {
         None => Ok(0),
-        Some(Raw::Number(number)) => Ok(number.cast_signed()),
+        Some(WireValue::Number(number)) => Ok(number.cast_signed()),
         Some(_) => Err(mismatch()),
     }
 }
@@ -381,8 +387,8 @@ fn read_time(message: &[u8]) -> Result<Value, ProtobufError> {
 /// JSON inside a message (`FieldsV1`, `RawExtension`).
 fn read_json(message: &[u8]) -> Result<Value, ProtobufError> {
     match part(message, 1)? {
-        None | Some(Raw::Bytes([])) => Ok(Value::Null),
-        Some(Raw::Bytes(json)) => serde_json::from_slice(json)
+        None | Some(WireValue::Bytes([])) => Ok(Value::Null),
+        Some(WireValue::Bytes(json)) => serde_json::from_slice(json)
             .map_err(|_| ProtobufError::new("the field does not hold JSON")),
         Some(_) => Err(mismatch()),
     }

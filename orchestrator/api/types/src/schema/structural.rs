@@ -4,19 +4,19 @@
 //! with its definition; here anything is taken, and what makes no sense says nothing.
 
 mod check;
+mod constraints;
 mod defaults;
-mod demands;
 mod formats;
 mod pattern;
 
 use serde_json::{Map, Value};
 
-use super::weight;
+use super::decoded_size;
 use crate::validation::{Path, entries};
-use demands::Demand;
+use constraints::Constraint;
 
 pub(crate) use check::is_bounded;
-pub(crate) use demands::TYPES;
+pub(crate) use constraints::TYPES;
 pub(crate) use pattern::Patterns;
 
 pub(crate) const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
@@ -30,13 +30,13 @@ pub(crate) const RULES: &str = "x-kubernetes-validations";
 pub(crate) const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// The most that an object weighs with its defaults: a body may have this structure and these texts.
-const WEIGHT_MAX_BYTES: usize = weight::BYTES_MAX + (4 << 20);
+const WEIGHT_MAX_BYTES: usize = decoded_size::BYTES_MAX + (4 << 20);
 
 /// What is said of one value.
 #[derive(Debug, Default)]
 pub(crate) struct Node {
     ty: Option<&'static str>,
-    demands: Box<[Demand]>,
+    demands: Box<[Constraint]>,
     pub(super) nullable: bool,
     /// Whether fields that it does not name are kept.
     pub(super) preserves: bool,
@@ -77,8 +77,8 @@ impl Node {
         let mut below = below.chain(others.as_deref()).chain(items.as_deref());
         let has_defaults = below.any(|node| node.has_defaults || node.default.is_some());
         Self {
-            ty: demands::type_of(schema),
-            demands: demands::of(schema, patterns),
+            ty: constraints::type_of(schema),
+            demands: constraints::of(schema, patterns),
             nullable: schema["nullable"] == true,
             preserves: schema[PRESERVE] == true,
             is_resource: schema[EMBEDDED] == true,

@@ -3,13 +3,13 @@
 use std::sync::OnceLock;
 
 use super::merge::{Merge, merge_of};
-use super::owners::{self, Owners};
+use super::ownership::{self, Owners};
 use super::unpacked;
 use crate::kind::Name;
 
 /// What a field may hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Shape {
+pub(crate) enum FieldType {
     /// Any JSON: kept as it is.
     Any,
     String,
@@ -24,18 +24,18 @@ pub(crate) enum Shape {
     Quantity,
     IntOrString,
     /// A list of one shape.
-    List(Box<Shape>),
+    List(Box<FieldType>),
     /// An object with free keys and values of one shape.
-    Map(Box<Shape>),
+    Map(Box<FieldType>),
     /// An object with known fields: an index into [`Tree::ty`].
     Object(usize),
     /// Such an object or something else, which is not looked into: the schemas of custom kinds have these.
-    Either(usize, Other),
+    Either(usize, AlternativeType),
 }
 
 /// What may stand in the place of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Other {
+pub(crate) enum AlternativeType {
     Bool,
     List,
 }
@@ -44,24 +44,24 @@ pub(crate) enum Other {
 #[derive(Debug, Clone)]
 pub(crate) struct Field {
     pub(crate) name: Name,
-    pub(crate) shape: Shape,
+    pub(crate) shape: FieldType,
     /// How a strategic merge patch treats it, if anything is particular.
     pub(crate) merge: Option<Merge>,
     /// Of what parts it has owners.
     pub(crate) owners: Owners,
-    pub(crate) wire: Wire,
+    pub(crate) wire: ProtobufField,
 }
 
 /// Where a field stands in protobuf messages.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Wire {
+pub(crate) struct ProtobufField {
     /// The numbers on the way to it from the message of its object, a byte for each; 0 if it is in none.
     pub(crate) way: u32,
     /// Whether its zero is the same as none.
     pub(crate) zero_is_none: bool,
 }
 
-impl Wire {
+impl ProtobufField {
     /// Reads `2.19?`.
     fn parse(text: &str) -> Self {
         let numbers = text.trim_end_matches('?').split('.');
@@ -120,8 +120,8 @@ impl Type {
 #[derive(Debug)]
 pub(crate) struct Tree {
     types: Vec<Type>,
-    /// `Shape::Object` of each type, to borrow from.
-    shapes: Vec<Shape>,
+    /// `FieldType::Object` of each type, to borrow from.
+    shapes: Vec<FieldType>,
 }
 
 impl Tree {
@@ -136,7 +136,7 @@ impl Tree {
     }
 
     pub(crate) fn new(types: Vec<Type>) -> Self {
-        let shapes = (0..types.len()).map(Shape::Object).collect();
+        let shapes = (0..types.len()).map(FieldType::Object).collect();
         Self { types, shapes }
     }
 
@@ -151,7 +151,7 @@ impl Tree {
     }
 
     /// The shape of a definition of the build script's.
-    pub(crate) fn root(&self, definition: &str) -> &Shape {
+    pub(crate) fn root(&self, definition: &str) -> &FieldType {
         let found = self.types.binary_search_by(|ty| (*ty.definition).cmp(definition));
         &self.shapes[found.expect("the build script has every built-in kind")]
     }
@@ -175,35 +175,35 @@ fn parse(text: &'static str) -> Tree {
             shape: parse_shape(shape, &definitions),
             merge: merge_of(owner, name),
             owners: Owners::Usual,
-            wire: wire.map(Wire::parse).unwrap_or_default(),
+            wire: wire.map(ProtobufField::parse).unwrap_or_default(),
         });
     }
     let types = definitions.iter().zip(fields);
     let mut types: Vec<_> =
         types.map(|(name, fields)| Type::new(Name::Borrowed(name), fields)).collect();
-    owners::complete(&mut types);
+    ownership::complete(&mut types);
     Tree::new(types)
 }
 
-fn parse_shape(text: &str, definitions: &[&str]) -> Shape {
+fn parse_shape(text: &str, definitions: &[&str]) -> FieldType {
     let (head, rest) = text.split_at(1);
     let index = || definitions.binary_search(&rest).expect("the build script has every type");
     match head {
-        "s" => Shape::String,
-        "b" => Shape::Bool,
-        "i" => Shape::Int32,
-        "l" => Shape::Int64,
-        "d" => Shape::Double,
-        "y" => Shape::Bytes,
-        "t" => Shape::Time,
-        "T" => Shape::MicroTime,
-        "q" => Shape::Quantity,
-        "o" => Shape::IntOrString,
-        "[" => Shape::List(Box::new(parse_shape(rest, definitions))),
-        "{" => Shape::Map(Box::new(parse_shape(rest, definitions))),
-        "@" => Shape::Object(index()),
-        "?" => Shape::Either(index(), Other::Bool),
-        "|" => Shape::Either(index(), Other::List),
-        _ => Shape::Any,
+        "s" => FieldType::String,
+        "b" => FieldType::Bool,
+        "i" => FieldType::Int32,
+        "l" => FieldType::Int64,
+        "d" => FieldType::Double,
+        "y" => FieldType::Bytes,
+        "t" => FieldType::Time,
+        "T" => FieldType::MicroTime,
+        "q" => FieldType::Quantity,
+        "o" => FieldType::IntOrString,
+        "[" => FieldType::List(Box::new(parse_shape(rest, definitions))),
+        "{" => FieldType::Map(Box::new(parse_shape(rest, definitions))),
+        "@" => FieldType::Object(index()),
+        "?" => FieldType::Either(index(), AlternativeType::Bool),
+        "|" => FieldType::Either(index(), AlternativeType::List),
+        _ => FieldType::Any,
     }
 }

@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{Cursor, Parts, Schema};
+use super::{Cursor, Granularity, Schema};
 
 /// By item type, the field that identifies the items of lists that have no keys in the schema.
 const ITEM_KEYS: [(&str, &str); 9] = [
@@ -110,7 +110,7 @@ impl<'a> UnknownFields<'a> {
             return;
         }
         let keys: Vec<&str> = match list.parts() {
-            Parts::Items(keys) => keys.iter().map(|it| &*it.name).collect(),
+            Granularity::Items(keys) => keys.iter().map(|it| &*it.name).collect(),
             _ => ITEM_KEYS
                 .iter()
                 .filter(|it| Some(it.0) == cursor.type_name())

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::tree::{Shape, Tree};
+use super::tree::{FieldType, Tree};
 use crate::resource::Resource;
 use crate::{kinds, validation};
 
@@ -48,14 +48,21 @@ struct Occurrence {
     key: Key,
     /// As validation prints it: `spec.containers[0].name`.
     path: String,
-    shape: &'static Shape,
+    shape: &'static FieldType,
 }
 
 /// Lists the fields below `shape`. The fields of a refused or ineffective object need no class of their own.
-fn walk(shape: &Shape, path: &str, classes: &BTreeMap<Key, Class>, found: &mut Vec<Occurrence>) {
+fn walk(
+    shape: &FieldType,
+    path: &str,
+    classes: &BTreeMap<Key, Class>,
+    found: &mut Vec<Occurrence>,
+) {
     match shape {
-        Shape::List(item) | Shape::Map(item) => walk(item, &format!("{path}[0]"), classes, found),
-        Shape::Object(index) => {
+        FieldType::List(item) | FieldType::Map(item) => {
+            walk(item, &format!("{path}[0]"), classes, found)
+        }
+        FieldType::Object(index) => {
             let ty = Tree::built_in().ty(*index);
             let has_metadata = ty.field("metadata").is_some();
             for field in ty.fields() {
@@ -75,10 +82,10 @@ fn walk(shape: &Shape, path: &str, classes: &BTreeMap<Key, Class>, found: &mut V
     }
 }
 
-fn contains_pod_spec(shape: &Shape, seen: &mut BTreeSet<usize>) -> bool {
+fn contains_pod_spec(shape: &FieldType, seen: &mut BTreeSet<usize>) -> bool {
     match shape {
-        Shape::List(item) | Shape::Map(item) => contains_pod_spec(item, seen),
-        Shape::Object(index) if seen.insert(*index) => {
+        FieldType::List(item) | FieldType::Map(item) => contains_pod_spec(item, seen),
+        FieldType::Object(index) if seen.insert(*index) => {
             let ty = Tree::built_in().ty(*index);
             ty.name() == "PodSpec"
                 || ty.fields().iter().any(|it| contains_pod_spec(&it.shape, seen))
@@ -101,13 +108,13 @@ fn occurrences(classes: &BTreeMap<Key, Class>) -> Vec<(&'static Resource, Occurr
 }
 
 /// A value that is not empty.
-fn sample(shape: &Shape) -> Value {
+fn sample(shape: &FieldType) -> Value {
     match shape {
-        Shape::Bool => json!(true),
-        Shape::Int32 | Shape::Int64 => json!(1),
-        Shape::List(item) => json!([sample(item)]),
-        Shape::Map(item) => json!({"key": sample(item)}),
-        Shape::Object(index) => {
+        FieldType::Bool => json!(true),
+        FieldType::Int32 | FieldType::Int64 => json!(1),
+        FieldType::List(item) => json!([sample(item)]),
+        FieldType::Map(item) => json!({"key": sample(item)}),
+        FieldType::Object(index) => {
             let fields = Tree::built_in().ty(*index).fields().iter();
             fields.map(|field| (field.name.to_string(), sample(&field.shape))).collect()
         }

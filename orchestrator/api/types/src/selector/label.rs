@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde_json::Value;
 
-use super::{SelectorError, label_text};
+use super::{SelectorError, label_parser};
 use crate::names;
 
 /// What a requirement asks of one label.
@@ -127,7 +127,7 @@ impl LabelSelector {
     /// # Errors
     /// When the text is malformed or has an invalid key or value.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
-        Ok(Self::all(label_text::parse(text)?))
+        Ok(Self::all(label_parser::parse(text)?))
     }
 
     /// Reads a map of labels, as `spec.selector` of a Service is. Null matches nothing, an empty map everything.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{Cause, Report};
 use crate::object;
-use crate::resource::Definition;
+use crate::resource::ResourceDefinition;
 
 /// The API versions of the built-in kinds that have templates.
 const WORKLOAD_VERSIONS: [&str; 3] = ["v1", "apps/v1", "batch/v1"];
@@ -24,7 +24,11 @@ pub(super) fn on_create(report: Report, object: &Value) -> Vec<Cause> {
 }
 
 /// The causes against an update, without the ratcheted ones that the stored object has too.
-pub(super) fn on_update(report: Report, definition: &Definition, old: &Value) -> Vec<Cause> {
+pub(super) fn on_update(
+    report: Report,
+    definition: &ResourceDefinition,
+    old: &Value,
+) -> Vec<Cause> {
     let (mut causes, ratcheted) = report.into_parts();
     if !ratcheted.is_empty() {
         let mut stored = Report::default();

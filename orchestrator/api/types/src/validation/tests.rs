@@ -1,9 +1,9 @@
-mod changes;
 mod content;
 mod projections;
 mod ratcheting;
 mod resolvers;
 mod storage;
+mod updates;
 mod workloads;
 
 use proptest::prelude::*;

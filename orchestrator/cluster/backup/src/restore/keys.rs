@@ -5,7 +5,7 @@ use podium_types::kinds::podium::backup_plan::RESTORE_KEY;
 
 /// To whom a key belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Belongs {
+pub enum KeyScope {
     /// The new cluster's stay, and those of the backup are left out.
     Machines,
     /// Authorities, keys, and marks of what has happened once: exchanged all at once, at the end.
@@ -36,20 +36,20 @@ const OF_MACHINES: [&str; 18] = [
     "/registry/storage.k8s.io/volumeattachments/",
 ];
 
-/// See [`Belongs`].
+/// See [`KeyScope`].
 #[must_use]
-pub fn belongs(key: &str) -> Belongs {
+pub fn belongs(key: &str) -> KeyScope {
     match key {
-        _ if OF_MACHINES.iter().any(|prefix| key.starts_with(prefix)) => Belongs::Machines,
-        _ if key.starts_with("/podium/") => Belongs::Identity,
-        _ => Belongs::Objects,
+        _ if OF_MACHINES.iter().any(|prefix| key.starts_with(prefix)) => KeyScope::Machines,
+        _ if key.starts_with("/podium/") => KeyScope::Identity,
+        _ => KeyScope::Objects,
     }
 }
 
 /// Whether a cluster with this key is in use: it has something to run or to keep that no new one has.
 #[must_use]
 pub fn shows_use(key: &str) -> bool {
-    let Some(object) = ObjectKey::parse(key).filter(|_| belongs(key) == Belongs::Objects) else {
+    let Some(object) = ObjectKey::parse(key).filter(|_| belongs(key) == KeyScope::Objects) else {
         return false;
     };
     let is_standard = |namespace: &str| podium_types::namespace::ALL.contains(&namespace);

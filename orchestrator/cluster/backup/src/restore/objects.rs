@@ -13,23 +13,23 @@ use podium_types::time::print_time;
 use serde_json::{Value, json};
 
 use crate::error::BackupError;
-use crate::format::{Records, Root, Sort, Volume};
+use crate::format::{BackupManifest, Records, Volume, VolumeKind};
 use crate::wire::File;
 
 const LOST: &str = "the cluster was restored from a backup that does not have its bytes";
 
 /// A backup on its way to other machines.
 #[derive(Debug)]
-pub struct Moving<'a> {
+pub struct ObjectRewriter<'a> {
     /// By their handles, each with the machine that gets it.
     volumes: BTreeMap<&'a str, (&'a Volume, &'a str)>,
     taken: String,
 }
 
-impl<'a> Moving<'a> {
+impl<'a> ObjectRewriter<'a> {
     /// `places`: of [`place`](super::place).
     #[must_use]
-    pub fn new(root: &'a Root, places: &'a BTreeMap<String, String>) -> Self {
+    pub fn new(root: &'a BackupManifest, places: &'a BTreeMap<String, String>) -> Self {
         let placed =
             |it: &'a Volume| Some((it.handle.as_str(), (it, places.get(&it.node)?.as_str())));
         let taken = print_time(jiff::Timestamp::from_second(root.taken).unwrap_or_default());
@@ -41,11 +41,14 @@ impl<'a> Moving<'a> {
     pub fn file(&self, volume: &Volume) -> Option<(&'a str, File)> {
         let (_, machine) = self.volumes.get(volume.handle.as_str())?;
         let name = match volume.sort {
-            Sort::Local | Sort::Snapshot => volume.handle.clone(),
-            Sort::Replicated => format!("restored-{}", volume.handle),
+            VolumeKind::Local | VolumeKind::Snapshot => volume.handle.clone(),
+            VolumeKind::Replicated => format!("restored-{}", volume.handle),
         };
         let (bytes, block, disk) = (volume.bytes, volume.block, volume.disk.clone());
-        Some((machine, File { name, bytes, block, snapshot: volume.sort != Sort::Local, disk }))
+        Some((
+            machine,
+            File { name, bytes, block, snapshot: volume.sort != VolumeKind::Local, disk },
+        ))
     }
 
     /// What stands in the new store for a record of the backup: mostly itself.

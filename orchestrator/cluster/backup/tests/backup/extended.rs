@@ -13,7 +13,7 @@ async fn minio_with_object_lock_stores_prunes_and_restores() {
         region: "us-east-1".into(),
         ..BackupBucket::default()
     };
-    let trust = Trust::only(std::fs::read(&minio.certificate).unwrap()).unwrap();
+    let trust = TrustStore::only(std::fs::read(&minio.certificate).unwrap()).unwrap();
     let client = podium_tls::http_client(trust, &Proxy::default()).build().unwrap();
     let bucket = Bucket::new(client, &at, (ACCESS_KEY.into(), SECRET.into()), &key).unwrap();
     let (reader, mut cluster) = (Reader { key: &key, shelf: &bucket }, Cluster::of(100));

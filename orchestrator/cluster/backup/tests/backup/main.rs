@@ -10,9 +10,9 @@ use std::io::Write as _;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use podium_backup::archive::{self, Archive};
-use podium_backup::format::{CHUNK_BYTES, Records, Root, Volume};
+use podium_backup::format::{BackupManifest, CHUNK_BYTES, Records, Volume};
 use podium_backup::{BackupError, Bucket, Index, Key, Reader, Writer, surplus};
-use podium_tls::{Proxy, Trust};
+use podium_tls::{Proxy, TrustStore};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 
 const MIB: u64 = CHUNK_BYTES as u64;
@@ -44,9 +44,11 @@ impl Cluster {
     }
 
     /// All but the root.
-    async fn write(&self, writer: &mut Writer<'_>, revision: u64) -> Root {
-        let (mut root, mut index) =
-            (Root { taken: 1_800_000_000, revision, ..Root::default() }, Index::default());
+    async fn write(&self, writer: &mut Writer<'_>, revision: u64) -> BackupManifest {
+        let (mut root, mut index) = (
+            BackupManifest { taken: 1_800_000_000, revision, ..BackupManifest::default() },
+            Index::default(),
+        );
         writer.state(&mut root, self.state.clone().into_iter()).await.expect("the state");
         for (at, data) in &self.parts {
             writer.part(&mut index, *at, data.clone().into()).await.expect("a part");
@@ -73,13 +75,13 @@ impl Cluster {
     }
 }
 
-struct Place {
+struct Fixture {
     key: Key,
     server: s3::Server,
     bucket: Bucket,
 }
 
-impl Place {
+impl Fixture {
     fn new(secret: &str) -> Self {
         let (key, server) = (Key::new([1; 32]), s3::Server::start().expect("a server"));
         let at = BackupBucket {
@@ -89,7 +91,7 @@ impl Place {
             region: "us-east-1".into(),
             ..BackupBucket::default()
         };
-        let client = podium_tls::http_client(Trust::default(), &Proxy::default());
+        let client = podium_tls::http_client(TrustStore::default(), &Proxy::default());
         let access = (s3::ACCESS_KEY.to_owned(), secret.to_owned());
         let bucket =
             Bucket::new(client.build().expect("a client"), &at, access, &key).expect("a bucket");
@@ -125,7 +127,7 @@ impl Place {
 
 #[tokio::test]
 async fn a_cluster_that_was_built_anew_prunes_nothing_in_the_folder_of_the_old_one() {
-    let (place, cluster) = (Place::new(s3::SECRET), Cluster::of(1));
+    let (place, cluster) = (Fixture::new(s3::SECRET), Cluster::of(1));
     let (old, _) = place.back_up(&cluster, 9000).await;
     let (own, _) = place.back_up(&cluster, 10).await;
     let refusal = surplus(place.reader(), &own, 1).await.expect_err("it is not the latest");
@@ -134,7 +136,7 @@ async fn a_cluster_that_was_built_anew_prunes_nothing_in_the_folder_of_the_old_o
 
 #[tokio::test]
 async fn a_backup_costs_what_has_changed_and_zeroes_cost_nothing() {
-    let (place, first) = (Place::new(s3::SECRET), Cluster::of(500));
+    let (place, first) = (Fixture::new(s3::SECRET), Cluster::of(500));
     let (name, objects) = place.back_up(&first, 9).await;
     assert!(objects > 15, "{objects}");
     let mut noisy = first.clone();
@@ -151,7 +153,7 @@ async fn a_backup_costs_what_has_changed_and_zeroes_cost_nothing() {
 
 #[tokio::test]
 async fn who_has_the_bucket_reads_nothing_and_changes_nothing_unnoticed() {
-    let place = Place::new(s3::SECRET);
+    let place = Fixture::new(s3::SECRET);
     place.back_up(&Cluster::of(3), 1).await;
     let rehearse = async || place.reader().rehearse(&place.reader().root(None).await?).await;
     let objects = place.server.with(|it| it.clone());
@@ -172,7 +174,7 @@ async fn who_has_the_bucket_reads_nothing_and_changes_nothing_unnoticed() {
 
 #[tokio::test]
 async fn old_backups_go_with_what_only_they_need_unless_one_that_stays_cannot_be_read() {
-    let (place, mut cluster) = (Place::new(s3::SECRET), Cluster::of(3));
+    let (place, mut cluster) = (Fixture::new(s3::SECRET), Cluster::of(3));
     let (_, objects) = place.back_up(&cluster, 1).await;
     cluster.parts[0].1 = vec![2; 9];
     let (name, _) = place.back_up(&cluster, 2).await;
@@ -193,13 +195,16 @@ async fn old_backups_go_with_what_only_they_need_unless_one_that_stays_cannot_be
 
 #[tokio::test]
 async fn a_volume_that_cannot_be_read_keeps_its_last_backup() {
-    let (place, cluster) = (Place::new(s3::SECRET), Cluster::of(3));
+    let (place, cluster) = (Fixture::new(s3::SECRET), Cluster::of(3));
     place.back_up(&cluster, 1).await;
     for revision in [2, 3] {
         let mut writer = place.writer().await;
         let failed = vec![("pvc-1".to_owned(), "n1 is silent".to_owned())];
-        let mut root =
-            Root { volumes: Vec::new(), failed, ..cluster.write(&mut writer, revision).await };
+        let mut root = BackupManifest {
+            volumes: Vec::new(),
+            failed,
+            ..cluster.write(&mut writer, revision).await
+        };
         writer.carry_over(place.reader(), &mut root).await.expect("carried over");
         writer.finish(&root).await.expect("a root");
         place.prune(1).await.expect("pruned");
@@ -209,7 +214,7 @@ async fn a_volume_that_cannot_be_read_keeps_its_last_backup() {
 
 #[tokio::test]
 async fn a_refusal_is_told_without_the_signature() {
-    let error = Place::new("another").reader().names().await.expect_err("refused");
+    let error = Fixture::new("another").reader().names().await.expect_err("refused");
     assert_eq!(error.to_string(), "the bucket answers 403 SignatureDoesNotMatch about backups/");
 }
 

@@ -24,7 +24,7 @@ const NAMESPACES: [&str; 3] = [
 ];
 
 #[derive(Default)]
-struct Stored {
+struct BucketState {
     objects: BTreeMap<String, Vec<u8>>,
     requests: u64,
 }
@@ -33,7 +33,7 @@ struct Stored {
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
-    stored: Arc<Mutex<Stored>>,
+    stored: Arc<Mutex<BucketState>>,
 }
 
 impl Server {
@@ -55,7 +55,7 @@ impl Server {
         work(&mut self.stored().objects)
     }
 
-    fn stored(&self) -> MutexGuard<'_, Stored> {
+    fn stored(&self) -> MutexGuard<'_, BucketState> {
         self.stored.lock().expect("no panic")
     }
 
@@ -123,7 +123,7 @@ impl Server {
     }
 }
 
-fn list(Stored { objects, requests }: &Stored, query: &BTreeMap<&str, &str>) -> String {
+fn list(BucketState { objects, requests }: &BucketState, query: &BTreeMap<&str, &str>) -> String {
     let value = |name: &str| query.get(name).unwrap_or(&"").replace("%2F", "/");
     let (prefix, after) = (value("prefix"), value("continuation-token"));
     let keys: Vec<&String> = objects

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ClusterId, Fingerprint, Hello, MemberSet, Situation, Standing};
+use super::{BootstrapState, ClusterId, DecisionInputs, Fingerprint, Hello, MemberSet};
 
 /// A console's line holds so many names; more are counted.
 const NAMES_MAX: usize = 8;
@@ -36,14 +36,14 @@ pub fn quorum(quorum: &Quorum<'_>) -> String {
 }
 
 /// The line for a situation.
-pub(super) fn of(situation: &Situation<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> String {
+pub(super) fn of(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> String {
     match situation.standing {
-        Standing::Blank { accepted: None } => blank(situation, choice),
-        Standing::Blank { accepted: Some(set) } => accepted(situation, set),
-        Standing::Member(cluster) => {
+        BootstrapState::Blank { accepted: None } => blank(situation, choice),
+        BootstrapState::Blank { accepted: Some(set) } => accepted(situation, set),
+        BootstrapState::Member(cluster) => {
             conflict(situation).unwrap_or_else(|| format!("a member of cluster {cluster}"))
         }
-        Standing::Worker(cluster) => {
+        BootstrapState::Worker(cluster) => {
             conflict(situation).unwrap_or_else(|| format!("a worker of cluster {cluster}"))
         }
     }
@@ -51,7 +51,7 @@ pub(super) fn of(situation: &Situation<'_>, choice: Option<&BTreeSet<Fingerprint
 
 /// Two clusters with one token: nothing that machines could settle.
 #[must_use]
-pub fn conflict(situation: &Situation<'_>) -> Option<String> {
+pub fn conflict(situation: &DecisionInputs<'_>) -> Option<String> {
     let mine = situation.standing.cluster()?;
     let (key, hello) = situation
         .seen()
@@ -62,7 +62,7 @@ pub fn conflict(situation: &Situation<'_>) -> Option<String> {
     ))
 }
 
-fn blank(situation: &Situation<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> String {
+fn blank(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> String {
     let clusters = situation.clusters();
     let mut ids = clusters.keys();
     if let Some(first) = ids.next() {
@@ -97,7 +97,7 @@ fn blank(situation: &Situation<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> S
 }
 
 /// Everybody, this machine first.
-fn who(situation: &Situation<'_>) -> String {
+fn who(situation: &DecisionInputs<'_>) -> String {
     let me = format!("{} (me)", situation.me.name);
     let others = situation.founders().map(|(_, hello)| hello.machine.name.clone());
     let all: Vec<String> = std::iter::once(me).chain(others).collect();
@@ -105,14 +105,14 @@ fn who(situation: &Situation<'_>) -> String {
 }
 
 /// The first thing that keeps a cluster from forming although machines are there.
-fn obstacle(situation: &Situation<'_>, me: Fingerprint) -> Option<String> {
+fn obstacle(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     another_config(situation)
         .or_else(|| one_name(situation))
         .or_else(|| stuck(situation, me))
         .or_else(|| cut(situation, me))
 }
 
-fn another_config(situation: &Situation<'_>) -> Option<String> {
+fn another_config(situation: &DecisionInputs<'_>) -> Option<String> {
     let expected = situation.expected();
     let named = |key: &Fingerprint| situation.only.is_none_or(|only| only.contains(key));
     let (_, other) = situation
@@ -122,7 +122,7 @@ fn another_config(situation: &Situation<'_>) -> Option<String> {
     Some(format!("{name} expects {theirs} machines, not {expected}"))
 }
 
-fn one_name(situation: &Situation<'_>) -> Option<String> {
+fn one_name(situation: &DecisionInputs<'_>) -> Option<String> {
     let me = (situation.me.fingerprint(), situation.me.name.as_str());
     let mut names: BTreeMap<&str, Fingerprint> = BTreeMap::from([(me.1, me.0)]);
     for (key, hello) in situation.seen() {
@@ -135,9 +135,9 @@ fn one_name(situation: &Situation<'_>) -> Option<String> {
 }
 
 /// Somebody has accepted a set with this machine, or with machines that nobody hears.
-fn stuck(situation: &Situation<'_>, me: Fingerprint) -> Option<String> {
+fn stuck(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     situation.seen().find_map(|(key, hello)| {
-        let Standing::Blank { accepted: Some(set) } = &hello.standing else { return None };
+        let BootstrapState::Blank { accepted: Some(set) } = &hello.standing else { return None };
         let name = &hello.machine.name;
         let unseen = |other: &&Fingerprint| {
             **other != me && **other != key && !hello.sees.contains_key(other)
@@ -150,7 +150,7 @@ fn stuck(situation: &Situation<'_>, me: Fingerprint) -> Option<String> {
     })
 }
 
-fn cut(situation: &Situation<'_>, me: Fingerprint) -> Option<String> {
+fn cut(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     let seen: BTreeMap<Fingerprint, &Hello> = situation.seen().collect();
     for hello in seen.values() {
         let name = &hello.machine.name;
@@ -172,17 +172,19 @@ fn cut(situation: &Situation<'_>, me: Fingerprint) -> Option<String> {
     None
 }
 
-fn accepted(situation: &Situation<'_>, set: &MemberSet) -> String {
+fn accepted(situation: &DecisionInputs<'_>, set: &MemberSet) -> String {
     let me = situation.me.fingerprint();
     let cluster = set.cluster;
     let waited = |key: &Fingerprint| match situation.fresh_of(key) {
         None => Some("is not seen"),
         Some(heard) => match &heard.hello.standing {
-            Standing::Blank { accepted: None } => Some("has not accepted yet"),
-            Standing::Blank { accepted: Some(other) } if other == set => None,
-            Standing::Blank { accepted: Some(_) } => Some("has accepted another cluster"),
-            Standing::Member(of) | Standing::Worker(of) if *of == cluster => None,
-            Standing::Member(_) | Standing::Worker(_) => Some("belongs to another cluster"),
+            BootstrapState::Blank { accepted: None } => Some("has not accepted yet"),
+            BootstrapState::Blank { accepted: Some(other) } if other == set => None,
+            BootstrapState::Blank { accepted: Some(_) } => Some("has accepted another cluster"),
+            BootstrapState::Member(of) | BootstrapState::Worker(of) if *of == cluster => None,
+            BootstrapState::Member(_) | BootstrapState::Worker(_) => {
+                Some("belongs to another cluster")
+            }
         },
     };
     let others = set.machines.iter().filter(|(key, _)| **key != me);

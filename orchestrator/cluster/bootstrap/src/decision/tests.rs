@@ -13,9 +13,9 @@ const PATIENCE: Duration = Duration::from_secs(4);
 struct Slot {
     machine: MachineIdentity,
     /// On the disk.
-    standing: Standing,
+    standing: BootstrapState,
     /// In memory.
-    heard: BTreeMap<Fingerprint, Heard>,
+    heard: BTreeMap<Fingerprint, ReceivedHello>,
     /// In memory.
     only: Option<BTreeSet<Fingerprint>>,
     on: bool,
@@ -64,7 +64,7 @@ impl Model {
         let slots = (1..=count as u64)
             .map(|number| Slot {
                 machine: machine(number),
-                standing: Standing::Blank { accepted: None },
+                standing: BootstrapState::Blank { accepted: None },
                 heard: BTreeMap::new(),
                 only: None,
                 on: true,
@@ -89,9 +89,9 @@ impl Model {
         decide(&self.situation(at))
     }
 
-    fn situation(&self, at: usize) -> Situation<'_> {
+    fn situation(&self, at: usize) -> DecisionInputs<'_> {
         let it = &self.slots[at];
-        Situation {
+        DecisionInputs {
             me: &it.machine,
             expect: self.expect,
             only: it.only.as_ref(),
@@ -117,7 +117,7 @@ impl Model {
             choice: decision.choice,
         };
         let (key, at) = (it.machine.fingerprint(), self.now);
-        self.slots[to].heard.insert(key, Heard { hello, at });
+        self.slots[to].heard.insert(key, ReceivedHello { hello, at });
     }
 
     fn turn(&mut self, at: usize) {
@@ -128,19 +128,24 @@ impl Model {
         for intent in self.decide(at).intents {
             match intent {
                 Intent::Accept(set) => {
-                    self.slots[at].standing = Standing::Blank { accepted: Some(set) };
+                    self.slots[at].standing = BootstrapState::Blank { accepted: Some(set) };
                 }
-                Intent::Release => self.slots[at].standing = Standing::Blank { accepted: None },
+                Intent::Release => {
+                    self.slots[at].standing = BootstrapState::Blank { accepted: None }
+                }
                 Intent::Propose(to) => self.propose(at, to),
                 Intent::Initialise => {
-                    let Standing::Blank { accepted: Some(set) } = &self.slots[at].standing else {
+                    let BootstrapState::Blank { accepted: Some(set) } = &self.slots[at].standing
+                    else {
                         panic!("initialise without an accepted set")
                     };
                     let set = set.clone();
-                    self.slots[at].standing = Standing::Member(set.cluster);
+                    self.slots[at].standing = BootstrapState::Member(set.cluster);
                     self.formed.insert(set.cluster, set);
                 }
-                Intent::Join { cluster, .. } => self.slots[at].standing = Standing::Worker(cluster),
+                Intent::Join { cluster, .. } => {
+                    self.slots[at].standing = BootstrapState::Worker(cluster)
+                }
             }
         }
     }
@@ -152,12 +157,13 @@ impl Model {
         if !self.linked(from, to) {
             return;
         }
-        let Standing::Blank { accepted: Some(set) } = self.slots[from].standing.clone() else {
+        let BootstrapState::Blank { accepted: Some(set) } = self.slots[from].standing.clone()
+        else {
             panic!("a proposal without an accepted set")
         };
         let key = self.slots[from].machine.fingerprint();
         if consider(&self.situation(to), key, &set).is_ok() {
-            self.slots[to].standing = Standing::Blank { accepted: Some(set) };
+            self.slots[to].standing = BootstrapState::Blank { accepted: Some(set) };
         }
     }
 
@@ -212,7 +218,7 @@ impl Model {
         let name = self.slots[at].machine.name.clone();
         self.slots[at] = Slot {
             machine: MachineIdentity { name, ..machine(self.disks) },
-            standing: Standing::Blank { accepted: None },
+            standing: BootstrapState::Blank { accepted: None },
             heard: BTreeMap::new(),
             only: None,
             on: self.slots[at].on,
@@ -233,9 +239,9 @@ impl Model {
                     continue;
                 };
                 match &it.standing {
-                    Standing::Blank { accepted: Some(set) } => assert_eq!(set, *one),
-                    Standing::Member(cluster) => assert_eq!(*cluster, one.cluster),
-                    Standing::Blank { accepted: None } | Standing::Worker(_) => {
+                    BootstrapState::Blank { accepted: Some(set) } => assert_eq!(set, *one),
+                    BootstrapState::Member(cluster) => assert_eq!(*cluster, one.cluster),
+                    BootstrapState::Blank { accepted: None } | BootstrapState::Worker(_) => {
                         panic!("{} was initialised without {machine}", one.cluster)
                     }
                 }
@@ -288,7 +294,7 @@ proptest! {
         }
         model.heal();
         prop_assert_eq!(model.formed.len(), 1);
-        prop_assert!(model.slots.iter().all(|it| matches!(it.standing, Standing::Member(_))));
+        prop_assert!(model.slots.iter().all(|it| matches!(it.standing, BootstrapState::Member(_))));
     }
 
     #[test]
@@ -343,15 +349,15 @@ fn three_blank_machines_form_one_cluster_and_a_fourth_joins_it() {
     model.slots.push(fourth);
     rounds(&mut model, 2);
     let cluster = *model.formed.keys().next().expect("a cluster");
-    assert_eq!(model.slots[3].standing, Standing::Worker(cluster));
+    assert_eq!(model.slots[3].standing, BootstrapState::Worker(cluster));
 }
 
 #[test]
 fn only_members_are_asked_for_a_place_while_one_is_heard() {
     let mut model = Model::new(4, 3);
     let cluster = ClusterId(8);
-    model.slots[0].standing = Standing::Worker(cluster);
-    model.slots[1].standing = Standing::Member(cluster);
+    model.slots[0].standing = BootstrapState::Worker(cluster);
+    model.slots[1].standing = BootstrapState::Member(cluster);
     model.step(&Event::Hello(0, 3));
     let key = |at: usize| model.slots[at].machine.fingerprint();
     let (worker, member) = (key(0), key(1));
@@ -367,7 +373,7 @@ fn a_chain_without_its_third_link_never_forms() {
         model.step(&Event::Cut((middle + 1) % 3, (middle + 2) % 3));
         rounds(&mut model, 50);
         assert!(model.formed.is_empty());
-        let untouched = |it: &Slot| it.standing == Standing::Blank { accepted: None };
+        let untouched = |it: &Slot| it.standing == BootstrapState::Blank { accepted: None };
         assert!(model.slots.iter().all(untouched));
         model.heal();
         assert_eq!(model.formed.len(), 1);
@@ -378,7 +384,7 @@ fn a_chain_without_its_third_link_never_forms() {
 fn a_proposer_that_dies_half_way_finishes_when_it_is_back() {
     let mut model = Model::new(3, 3);
     let proposer = lowest(&model);
-    let accepted = |it: &Slot| matches!(it.standing, Standing::Blank { accepted: Some(_) });
+    let accepted = |it: &Slot| matches!(it.standing, BootstrapState::Blank { accepted: Some(_) });
     let other = (proposer + 2) % 3;
     for _ in 0..3 {
         for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
@@ -409,18 +415,18 @@ fn two_new_disks_wait_for_the_third_and_then_join_its_cluster() {
     assert_eq!(model.decide(1).report, "2 of 3: n2 (me), n3; waiting for 1 more");
     model.heal();
     assert_eq!(model.formed.len(), 1);
-    assert!(matches!(model.slots[1].standing, Standing::Worker(_)));
+    assert!(matches!(model.slots[1].standing, BootstrapState::Worker(_)));
 }
 
 #[test]
 fn an_acceptance_that_can_never_be_complete_is_let_go() {
     let mut model = Model::new(3, 3);
     let set = MemberSet::new(ClusterId(7), (1..=3).map(machine));
-    model.slots[0].standing = Standing::Blank { accepted: Some(set) };
-    model.slots[1].standing = Standing::Member(ClusterId(8));
+    model.slots[0].standing = BootstrapState::Blank { accepted: Some(set) };
+    model.slots[1].standing = BootstrapState::Member(ClusterId(8));
     model.slots[2].on = false;
     rounds(&mut model, 1);
-    assert_eq!(model.slots[0].standing, Standing::Blank { accepted: None });
+    assert_eq!(model.slots[0].standing, BootstrapState::Blank { accepted: None });
 }
 
 #[test]
@@ -433,23 +439,23 @@ fn only_a_free_machine_of_the_set_accepts_and_only_from_its_lowest_key() {
     let judge = |model: &Model, from, set: &MemberSet| consider(&model.situation(to), from, set);
     assert_eq!(judge(&model, from, &set), Ok(()));
     let me = model.slots[to].machine.fingerprint();
-    assert_eq!(judge(&model, me, &set), Err(Refusal::NotLowest));
+    assert_eq!(judge(&model, me, &set), Err(RejectReason::NotLowest));
     let two = MemberSet::new(ClusterId(7), (1..=2).map(machine));
-    assert_eq!(judge(&model, from, &two), Err(Refusal::Size { expected: 3, proposed: 2 }));
+    assert_eq!(judge(&model, from, &two), Err(RejectReason::Size { expected: 3, proposed: 2 }));
     let mut forged = set.clone();
     forged.machines.get_mut(&from).expect("it").member = 99;
-    assert!(matches!(judge(&model, from, &forged), Err(Refusal::Described(_))));
+    assert!(matches!(judge(&model, from, &forged), Err(RejectReason::Described(_))));
     let strangers = MemberSet::new(ClusterId(7), [1, 2, 9].map(machine));
     assert!(judge(&model, strangers.proposer().expect("it"), &strangers).is_err());
     model.slots[to].heard.get_mut(&from).expect("heard").hello.expect = 0;
-    assert!(matches!(judge(&model, from, &set), Err(Refusal::NoFounder(_))));
+    assert!(matches!(judge(&model, from, &set), Err(RejectReason::NoFounder(_))));
     model.now += Duration::from_secs(5);
-    assert!(matches!(judge(&model, from, &set), Err(Refusal::Unseen(_))));
-    model.slots[to].standing = Standing::Blank { accepted: Some(two.clone()) };
-    assert_eq!(judge(&model, from, &set), Err(Refusal::Accepted(ClusterId(7))));
+    assert!(matches!(judge(&model, from, &set), Err(RejectReason::Unseen(_))));
+    model.slots[to].standing = BootstrapState::Blank { accepted: Some(two.clone()) };
+    assert_eq!(judge(&model, from, &set), Err(RejectReason::Accepted(ClusterId(7))));
     assert_eq!(judge(&model, from, &two), Ok(()));
-    model.slots[to].standing = Standing::Worker(ClusterId(8));
-    assert_eq!(judge(&model, from, &set), Err(Refusal::Belongs(ClusterId(8))));
+    model.slots[to].standing = BootstrapState::Worker(ClusterId(8));
+    assert_eq!(judge(&model, from, &set), Err(RejectReason::Belongs(ClusterId(8))));
 }
 
 #[test]
@@ -466,9 +472,9 @@ fn an_operator_has_fewer_machines_form_a_cluster_and_the_others_join_it() {
     assert!(model.formed.is_empty(), "there are too few");
     let narrowed =
         |model: &Model, at: usize, only: &BTreeSet<Fingerprint>| narrow(&model.situation(at), only);
-    assert_eq!(narrowed(&model, 2, &pair), Err(Refusal::NotInSet));
+    assert_eq!(narrowed(&model, 2, &pair), Err(RejectReason::NotInSet));
     let four = keys(&model, &[0, 1, 2, 3]);
-    assert_eq!(narrowed(&model, 0, &four), Err(Refusal::Size { expected: 3, proposed: 4 }));
+    assert_eq!(narrowed(&model, 0, &four), Err(RejectReason::Size { expected: 3, proposed: 4 }));
     assert_eq!(narrowed(&model, 0, &pair), Ok(()));
     model.slots[0].only = Some(pair.clone());
     rounds(&mut model, 8);
@@ -478,11 +484,11 @@ fn an_operator_has_fewer_machines_form_a_cluster_and_the_others_join_it() {
     assert_eq!(model.formed.len(), 1);
     let set = model.formed.values().next().expect("one").clone();
     assert_eq!(set.machines.keys().copied().collect::<BTreeSet<_>>(), pair);
-    assert_eq!(narrowed(&model, 0, &pair), Err(Refusal::Belongs(set.cluster)));
+    assert_eq!(narrowed(&model, 0, &pair), Err(RejectReason::Belongs(set.cluster)));
     model.step(&Event::Heal(0, 2));
     model.step(&Event::Heal(1, 2));
     rounds(&mut model, 8);
-    assert_eq!(model.slots[2].standing, Standing::Worker(set.cluster));
+    assert_eq!(model.slots[2].standing, BootstrapState::Worker(set.cluster));
 }
 
 #[test]
@@ -534,11 +540,11 @@ fn the_console_says_what_stands_in_the_way() {
     let mut model = Model::new(2, 2);
     rounds(&mut model, 1);
     model.expect = 3;
-    model.slots[0].standing = Standing::Blank { accepted: None };
+    model.slots[0].standing = BootstrapState::Blank { accepted: None };
     let heard = model.slots[0].heard.values().next().expect("a hello").hello.expect;
     assert_eq!(heard, 2);
     assert!(model.decide(0).report.ends_with("n2 expects 2 machines, not 3"));
-    model.slots[0].standing = Standing::Blank {
+    model.slots[0].standing = BootstrapState::Blank {
         accepted: Some(MemberSet::new(ClusterId(7 << 96), (1..=3).map(machine))),
     };
     let report = model.decide(0).report;

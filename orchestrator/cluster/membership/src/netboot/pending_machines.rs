@@ -12,14 +12,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::{SignedDuration, Timestamp};
 use podium_api::client::SharedClient;
-use podium_api::pipeline::joining::{WAITING_MAX, waiting};
+use podium_api::pipeline::join::{WAITING_MAX, waiting};
 use podium_init::config::document;
-use podium_init::maintenance::{Answer, Ask, CALL, Description};
+use podium_init::maintenance::{CALL, MachineDescription, MaintenanceRequest, MaintenanceResponse};
 use podium_peer::JoinToken;
-use podium_peer::setup::{self, End, PORT};
+use podium_peer::maintenance::{self, MaintenanceEndpoint, PORT};
 use podium_store::StoreHandle;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::machine::{MachineSpec, Newcomer};
+use podium_types::kinds::podium::machine::{MachineSpec, PendingMachine};
 use podium_types::{ObjectKey, Step, object, time};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -37,7 +37,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_AFTER_REPLACING: Duration = Duration::from_secs(20);
 
 /// A voter that lets them in.
-pub(super) struct Desk {
+pub(super) struct ApprovalHandler {
     pub(super) client: SharedClient,
     pub(super) state: Arc<dyn StoreHandle>,
     pub(super) addresses: watch::Receiver<Vec<IpAddr>>,
@@ -47,7 +47,7 @@ pub(super) struct Desk {
 
 /// What is done about a call.
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
+enum NextAction {
     Nothing,
     /// Its Machine is to say so, and not to be approved.
     Note,
@@ -55,27 +55,31 @@ enum Next {
 }
 
 /// `known`: the Machine of the name that it says it has.
-fn plan(known: Option<&MachineSpec>, seen: &Newcomer, waiting: impl FnOnce() -> usize) -> Next {
+fn plan(
+    known: Option<&MachineSpec>,
+    seen: &PendingMachine,
+    waiting: impl FnOnce() -> usize,
+) -> NextAction {
     match known.map(|spec| spec.newcomer.as_ref().filter(|_| spec.waits())) {
-        None if waiting() < WAITING_MAX => Next::Note,
+        None if waiting() < WAITING_MAX => NextAction::Note,
         // There is no room, or the name is a member's.
-        None | Some(None) => Next::Nothing,
+        None | Some(None) => NextAction::Nothing,
         // One that has rebooted has another key, and the same address. Who is elsewhere does not get to take its name.
         Some(Some(known)) if known.fingerprint != seen.fingerprint => {
-            if known.address == seen.address { Next::Note } else { Next::Nothing }
+            if known.address == seen.address { NextAction::Note } else { NextAction::Nothing }
         }
-        Some(Some(known)) if known.approved => Next::Admit,
-        Some(Some(_)) => Next::Nothing,
+        Some(Some(known)) if known.approved => NextAction::Admit,
+        Some(Some(_)) => NextAction::Nothing,
     }
 }
 
-impl Desk {
+impl ApprovalHandler {
     /// Returns only if it cannot listen.
     pub(super) async fn run(self, link: &str) -> anyhow::Result<()> {
         let socket = datagrams(link, PORT)?;
         socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(socket)?;
-        let (desk, end) = (Arc::new(self), End::new()?);
+        let (desk, end) = (Arc::new(self), MaintenanceEndpoint::new()?);
         let mut busy: BTreeMap<IpAddr, JoinHandle<()>> = BTreeMap::new();
         let mut heard = [0; 64];
         loop {
@@ -96,28 +100,31 @@ impl Desk {
         }
     }
 
-    async fn answer(&self, end: &End, address: SocketAddr) -> anyhow::Result<()> {
+    async fn answer(&self, end: &MaintenanceEndpoint, address: SocketAddr) -> anyhow::Result<()> {
         let session = end.meet(address).await?;
-        let fingerprint = setup::shown(session.fingerprint);
-        let said = tokio::time::timeout(setup::PATIENCE, setup::ask(session, &Ask::Describe, &[]));
-        let Answer::Description(description) = said.await?? else {
+        let fingerprint = maintenance::shown(session.fingerprint);
+        let said = tokio::time::timeout(
+            maintenance::PATIENCE,
+            maintenance::ask(session, &MaintenanceRequest::Describe, &[]),
+        );
+        let MaintenanceResponse::Description(description) = said.await?? else {
             bail!("it does not say what it is");
         };
         let (name, hardware) = (description.hostname.clone(), hardware(&description));
-        let mut seen = Newcomer {
+        let mut seen = PendingMachine {
             address: address.ip().to_string(),
             fingerprint,
             hardware,
-            ..Newcomer::default()
+            ..PendingMachine::default()
         };
         let key = ObjectKey::new(resources::MACHINES, "", name.clone());
         let known = self.client.get(&key).await?;
         let spec =
             known.as_ref().map(|it| serde_json::from_value(it["spec"].clone())).transpose()?;
         match plan(spec.as_ref(), &seen, || waiting(&self.state.local())) {
-            Next::Nothing => return Ok(()),
-            Next::Note => tracing::info!("{name:?} at {} waits for approval", seen.address),
-            Next::Admit => match self
+            NextAction::Nothing => return Ok(()),
+            NextAction::Note => tracing::info!("{name:?} at {} waits for approval", seen.address),
+            NextAction::Admit => match self
                 .admit(end, address, known.as_ref().unwrap_or(&Value::Null), &seen.fingerprint)
                 .await?
             {
@@ -147,7 +154,7 @@ impl Desk {
     /// Why the machine does not take its config, if it does not. That another voter was faster is no refusal.
     async fn admit(
         &self,
-        end: &End,
+        end: &MaintenanceEndpoint,
         address: SocketAddr,
         machine: &Value,
         fingerprint: &str,
@@ -161,18 +168,20 @@ impl Desk {
         let text = config.to_yaml()?;
         let image = tokio::fs::read(IMAGE).await?;
         let asks = [
-            (Ask::Image { bytes: image.len() as u64 }, image.as_slice()),
-            (Ask::Config { text, dry_run: false }, &[]),
+            (MaintenanceRequest::Image { bytes: image.len() as u64 }, image.as_slice()),
+            (MaintenanceRequest::Config { text, dry_run: false }, &[]),
         ];
         for (ask, bytes) in asks {
-            if matches!(ask, Ask::Config { .. }) {
+            if matches!(ask, MaintenanceRequest::Config { .. }) {
                 let object = token_for(machine, &JoinToken::new(&secret), Timestamp::now());
                 self.client.call(Step::Create { resource: resources::JOIN_TOKENS, object }).await?;
             }
-            match setup::ask(end.reach(address, fingerprint).await?, &ask, bytes).await? {
-                Answer::Done(said) => tracing::info!("{name} is approved, and {}", plain(&said)),
-                Answer::Refused(why) => return Ok(Some(plain(&why))),
-                Answer::Taken | Answer::Description(_) => break,
+            match maintenance::ask(end.reach(address, fingerprint).await?, &ask, bytes).await? {
+                MaintenanceResponse::Done(said) => {
+                    tracing::info!("{name} is approved, and {}", plain(&said))
+                }
+                MaintenanceResponse::Refused(why) => return Ok(Some(plain(&why))),
+                MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => break,
             }
         }
         Ok(None)
@@ -191,7 +200,7 @@ fn token_for(machine: &Value, token: &JoinToken, now: Timestamp) -> Value {
     })
 }
 
-fn hardware(description: &Description) -> String {
+fn hardware(description: &MachineDescription) -> String {
     let drives = description.drives.iter().map(ToString::to_string);
     let parts = drives.chain(description.ports.iter().map(ToString::to_string));
     plain(
@@ -209,26 +218,26 @@ mod tests {
 
     #[test]
     fn only_the_key_that_was_approved_is_admitted_and_no_member_is_touched() {
-        let with = |fingerprint: &str, approved| Newcomer {
+        let with = |fingerprint: &str, approved| PendingMachine {
             fingerprint: fingerprint.to_owned(),
             approved,
-            ..Newcomer::default()
+            ..PendingMachine::default()
         };
         let waits = |newcomer| MachineSpec { newcomer: Some(newcomer), ..MachineSpec::default() };
         let joined = MachineSpec { identity_key: Some("key".into()), ..waits(with("a", true)) };
         for (known, waiting, expected) in [
-            (None, 0, Next::Note),
-            (None, WAITING_MAX, Next::Nothing),
-            (Some(waits(with("a", false))), 1, Next::Nothing),
-            (Some(waits(with("a", true))), 1, Next::Admit),
-            (Some(waits(with("b", true))), 1, Next::Note),
+            (None, 0, NextAction::Note),
+            (None, WAITING_MAX, NextAction::Nothing),
+            (Some(waits(with("a", false))), 1, NextAction::Nothing),
+            (Some(waits(with("a", true))), 1, NextAction::Admit),
+            (Some(waits(with("b", true))), 1, NextAction::Note),
             (
-                Some(waits(Newcomer { address: "elsewhere".into(), ..with("b", true) })),
+                Some(waits(PendingMachine { address: "elsewhere".into(), ..with("b", true) })),
                 1,
-                Next::Nothing,
+                NextAction::Nothing,
             ),
-            (Some(joined), 0, Next::Nothing),
-            (Some(MachineSpec::default()), 0, Next::Nothing),
+            (Some(joined), 0, NextAction::Nothing),
+            (Some(MachineSpec::default()), 0, NextAction::Nothing),
         ] {
             assert_eq!(plan(known.as_ref(), &with("a", true), || waiting), expected, "{known:?}");
         }

@@ -3,16 +3,16 @@
 use std::sync::OnceLock;
 use std::time::Instant;
 
-use podium_bootstrap::{ClusterId, MachineIdentity, Standing};
+use podium_bootstrap::{BootstrapState, ClusterId, MachineIdentity};
 use podium_store::{MessageKind, TransportError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::*;
 use crate::frame;
-use crate::ticket::Ticket;
+use crate::join_credential::JoinCredential;
 
-mod crowd;
+mod large_cluster;
 mod trust;
 
 const TOKEN: [u8; 16] = [7; 16];
@@ -26,7 +26,7 @@ struct Echo {
     silent: bool,
     from: Mutex<Vec<MemberId>>,
     nodes: Mutex<Vec<Vec<u8>>>,
-    tickets: Mutex<Vec<Ticket>>,
+    tickets: Mutex<Vec<JoinCredential>>,
     only: Mutex<Option<BTreeSet<Fingerprint>>>,
 }
 
@@ -42,11 +42,11 @@ impl Services for Echo {
         Box::pin(std::future::ready(if taken { Err("too many".to_owned()) } else { Ok(()) }))
     }
 
-    fn join(&self, applicant: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
-        let Applicant { machine, ticket, .. } = applicant;
-        let may_vote = ticket == Ticket::Founding { may_vote: true };
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
+        let JoiningMachine { machine, ticket, .. } = applicant;
+        let may_vote = ticket == JoinCredential::Founding { may_vote: true };
         self.tickets.lock().expect("it").push(ticket);
-        let joined = Joined {
+        let joined = JoinResponse {
             cluster: ClusterId(5),
             authority_pem: "pem".to_owned(),
             pods: "10.244.3.0/24".to_owned(),
@@ -89,8 +89,8 @@ fn origin() -> Instant {
     *ORIGIN.get_or_init(Instant::now)
 }
 
-fn pace() -> Pace {
-    Pace {
+fn pace() -> PeerTimeouts {
+    PeerTimeouts {
         hello: Duration::from_millis(100),
         patience: Duration::from_secs(2),
         connect: Duration::from_secs(1),
@@ -113,10 +113,15 @@ async fn started(name: &str, token: [u8; 16], key: NodeKey, echo: Echo) -> Node 
     started_at(pace(), name, token, (key, echo)).await
 }
 
-async fn started_at(pace: Pace, name: &str, token: [u8; 16], (key, echo): (NodeKey, Echo)) -> Node {
+async fn started_at(
+    pace: PeerTimeouts,
+    name: &str,
+    token: [u8; 16],
+    (key, echo): (NodeKey, Echo),
+) -> Node {
     let machine =
         MachineIdentity { member: 1, name: name.to_owned(), public_key: key.public().to_vec() };
-    let standing = Standing::Blank { accepted: None };
+    let standing = BootstrapState::Blank { accepted: None };
     let expect = if name == "promoted" { 0 } else { 3 };
     let hello = Hello { machine, expect, standing, sees: BTreeMap::new(), choice: None };
     let config = Config {
@@ -224,7 +229,7 @@ async fn news_is_said_at_once_to_all() {
     two.hears(&one.key).await;
     one.hears(&two.key).await;
     let mut hello = one.peers.shared.hello().hello;
-    hello.standing = Standing::Member(ClusterId(5));
+    hello.standing = BootstrapState::Member(ClusterId(5));
     one.peers.say(hello.clone());
     let mut heard = two.peers.heard();
     let news = heard
@@ -301,7 +306,7 @@ async fn strangers_with_huge_frames_are_cut_off_and_others_still_meet() {
 #[tokio::test]
 async fn connections_that_say_nothing_do_not_keep_others_out() {
     // They hold their places for as long as they like.
-    let patient = Pace { connect: Duration::from_secs(3600), ..pace() };
+    let patient = PeerTimeouts { connect: Duration::from_secs(3600), ..pace() };
     let one = started_at(patient, "n1", TOKEN, (key(), Echo::default())).await;
     let two = node("n2").await;
     let mut silent = Vec::new();
@@ -315,8 +320,8 @@ async fn connections_that_say_nothing_do_not_keep_others_out() {
     drop(silent);
 }
 
-fn pin(nodes: &[(&Node, u64)], cluster: u128) -> Pinned {
-    Pinned {
+fn pin(nodes: &[(&Node, u64)], cluster: u128) -> PinnedKeys {
+    PinnedKeys {
         cluster: Some(ClusterId(cluster)),
         keys: nodes.iter().map(|(node, id)| (MemberId(*id), node.key.public().to_vec())).collect(),
     }

@@ -13,7 +13,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use yasna::models::{GeneralizedTime, ObjectIdentifier, UTCTime};
 use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 
-use super::{Authority, beginning};
+use super::{CertificateAuthority, beginning};
 
 /// The longest life of such a certificate. Nothing ends it but time, and another authority.
 pub(crate) const CLIENT_LIFE: time::Duration = time::Duration::days(365);
@@ -28,16 +28,16 @@ const CLIENT_AUTH: [u64; 9] = [1, 3, 6, 1, 5, 5, 7, 3, 2];
 const CENTURY: i32 = 2050;
 
 /// What is to be signed.
-pub(crate) struct ClientWish {
+pub(crate) struct ClientCertRequest {
     pub(crate) request: CertificateRequest,
     /// Whether the key also encrypts other keys, as RSA keys of old clients do.
     pub(crate) enciphers_keys: bool,
     pub(crate) until: OffsetDateTime,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// A client's certificate, in PEM.
-    pub(crate) fn sign_client(&self, wish: &ClientWish) -> anyhow::Result<String> {
+    pub(crate) fn sign_client(&self, wish: &ClientCertRequest) -> anyhow::Result<String> {
         let roots = self.roots();
         let der = roots.signer.key.der()?;
         let read = X509Certificate::from_der(&der).ok();
@@ -92,7 +92,7 @@ fn date(writer: DERWriter<'_>, date: OffsetDateTime) {
     }
 }
 
-fn extensions(writer: &mut DERWriterSeq<'_>, wish: &ClientWish) {
+fn extensions(writer: &mut DERWriterSeq<'_>, wish: &ClientCertRequest) {
     // Bits are counted from the left: 0 signs, 2 enciphers keys; none is written behind the last that is set.
     let (usage, bits) = if wish.enciphers_keys { (0b1010_0000, 3) } else { (0b1000_0000, 1) };
     let usage = construct_der(|writer| writer.write_bitvec_bytes(&[usage], bits));

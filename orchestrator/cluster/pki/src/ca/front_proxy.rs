@@ -10,32 +10,32 @@ use podium_store::StoreHandle;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose};
 use rustls::sign::CertifiedKey;
 
-use super::serving_certificate::Issued;
-use super::{Authority, Purpose};
+use super::serving_certificate::IssuedCertificate;
+use super::{CaPurpose, CertificateAuthority};
 
-pub(super) const PURPOSE: Purpose =
-    Purpose { key: FRONT_PROXY_AUTHORITY, name: "podium-front-proxy" };
+pub(super) const PURPOSE: CaPurpose =
+    CaPurpose { key: FRONT_PROXY_AUTHORITY, name: "podium-front-proxy" };
 
-struct Front {
+struct FrontProxyCa {
     store: Arc<dyn StoreHandle>,
-    authority: Arc<Authority>,
-    clients: Arc<Authority>,
+    authority: Arc<CertificateAuthority>,
+    clients: Arc<CertificateAuthority>,
     /// Made when it is needed, and again when it has aged.
-    issued: Mutex<Option<Issued>>,
+    issued: Mutex<Option<IssuedCertificate>>,
 }
 
 /// Runs the aggregator, as soon as the cluster has this authority: one that was made by an earlier version gets it now.
 pub fn aggregate(
     aggregator: Arc<Aggregator>,
     store: Arc<dyn StoreHandle>,
-    clients: Arc<Authority>,
+    clients: Arc<CertificateAuthority>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        match Authority::obtain_for(PURPOSE, &*store).await {
+        match CertificateAuthority::obtain_for(PURPOSE, &*store).await {
             Ok(authority) => {
                 let authority = Arc::new(authority);
                 tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&store)));
-                let front = Front { store, authority, clients, issued: Mutex::default() };
+                let front = FrontProxyCa { store, authority, clients, issued: Mutex::default() };
                 aggregator.run(Arc::new(front)).await;
             }
             Err(error) => tracing::error!("no other API server can be reached: {error:#}"),
@@ -44,7 +44,7 @@ pub fn aggregate(
 }
 
 /// Who asks for an authority has seen the store change, and may have seen it first.
-impl FrontProxy for Front {
+impl FrontProxy for FrontProxyCa {
     fn authority_pem(&self) -> String {
         self.authority.take(&*self.store);
         self.authority.pem()
@@ -84,12 +84,14 @@ mod tests {
     #[tokio::test]
     async fn the_front_proxy_has_an_authority_of_its_own_and_renews_its_certificate() {
         let store = EphemeralStore::default();
-        let clients = Arc::new(Authority::obtain(&store).await.expect("an authority"));
-        let authority = Arc::new(Authority::obtain_for(PURPOSE, &store).await.expect("another"));
-        let front = Front { store: Arc::new(store), authority, clients, issued: Mutex::default() };
+        let clients = Arc::new(CertificateAuthority::obtain(&store).await.expect("an authority"));
+        let authority =
+            Arc::new(CertificateAuthority::obtain_for(PURPOSE, &store).await.expect("another"));
+        let front =
+            FrontProxyCa { store: Arc::new(store), authority, clients, issued: Mutex::default() };
         let shown = || front.certificate().expect("issued").cert[0].clone();
         let first = shown();
-        let vouches = |authority: &Authority| {
+        let vouches = |authority: &CertificateAuthority| {
             let mut roots = RootCertStore::empty();
             roots.add(authority.der().expect("a certificate")).expect("an authority");
             let provider = Arc::new(rustls::crypto::ring::default_provider());

@@ -13,7 +13,7 @@ use rcgen::{
 };
 use time::OffsetDateTime;
 
-use super::{Authority, beginning};
+use super::{CertificateAuthority, beginning};
 
 /// Of a node's certificate. A machine that was removed keeps its certificate until then, so it is not long; a node that slept
 /// for longer gets the next one by its identity key.
@@ -48,7 +48,7 @@ pub(super) fn uid() -> DnType {
     DnType::CustomDnType(authentication::UID_ATTRIBUTE.to_vec())
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// A certificate for the node of this name, which has proven to be it by `identity`, its public key; in PEM.
     pub(crate) fn certify(
         &self,
@@ -98,7 +98,7 @@ impl Authority {
     }
 }
 
-impl podium_uplink::worker::NodeCertifier for Authority {
+impl podium_uplink::worker::NodeCertifier for CertificateAuthority {
     fn certify_node(&self, node: &str, key: &[u8], request: &[u8]) -> Result<String, String> {
         self.certify(node, key, request)
             .map_err(|error| format!("{:#}", anyhow::Error::from(error)))
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn a_node_gets_no_more_than_to_be_itself() {
         let (authority, key) = (
-            Authority::make(crate::ca::CLUSTER).expect("made"),
+            CertificateAuthority::make(crate::ca::CLUSTER).expect("made"),
             KeyPair::generate().expect("a key"),
         );
         let pem = authority.certify("n4", &[4], &greedy(&key)).expect("certified");
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn a_request_proves_its_key() {
         let (authority, key) = (
-            Authority::make(crate::ca::CLUSTER).expect("made"),
+            CertificateAuthority::make(crate::ca::CLUSTER).expect("made"),
             KeyPair::generate().expect("a key"),
         );
         let mut forged = greedy(&key);

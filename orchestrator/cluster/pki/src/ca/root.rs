@@ -11,14 +11,14 @@ use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{Purpose, beginning, never};
+use super::{CaPurpose, beginning, never};
 
 /// A client may be so many roots behind. Some follow no chain of more than six.
 const LINEAGE_MAX: usize = 4;
 
 /// As it is kept: JSON, whose fields may grow; all in PEM.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Root {
+pub(super) struct RootCa {
     key: String,
     pub(super) certificate: String,
     /// How many were before it. Each has a name of its own, by which clients find it.
@@ -29,9 +29,9 @@ pub(super) struct Root {
     lineage: Vec<String>,
 }
 
-impl Root {
+impl RootCa {
     /// The first, or the one after another.
-    pub(super) fn make(purpose: Purpose, after: Option<&Self>) -> anyhow::Result<Self> {
+    pub(super) fn make(purpose: CaPurpose, after: Option<&Self>) -> anyhow::Result<Self> {
         let key = KeyPair::generate()?;
         let generation = after.map_or(0, |before| before.generation.saturating_add(1));
         let name = match generation {
@@ -98,8 +98,8 @@ mod tests {
         let record = r#"{"key":"new","certificate":"new","generation":2,"lineage":["cross"],
             "others":[{"key":"old","certificate":"old","stage":{"retired":{"until":1}}}]}"#;
         podium_formats::Format::new("ca-keys", 1)
-            .json::<Root>("key")
-            .json_sample::<podium_api::rotation::Ring<Root>>("record", record)
+            .json::<RootCa>("key")
+            .json_sample::<podium_api::key_rotation::RotationRing<RootCa>>("record", record)
             .check();
     }
 }

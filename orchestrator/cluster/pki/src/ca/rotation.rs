@@ -1,4 +1,4 @@
-//! Whoever leads takes the turns of the cluster's keys ([`podium_api::rotation`]), and publishes what is to be known of them.
+//! Whoever leads takes the turns of the cluster's keys ([`podium_api::key_rotation`]), and publishes what is to be known of them.
 //!
 //! All that a rotation has come to is in the key's record, and each turn is one write that rests on the record as it was. So a leader
 //! that dies costs the next one a wait, and nothing else. No machine that is off is waited for: it reads the record when it is back.
@@ -8,19 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use podium_api::authentication::tokens::{self, KeptKey};
-use podium_api::rotation::{Ring, Sight, Turn};
-use podium_api::seams::{Ids as _, SystemIds};
-use podium_api::{Pipeline, User, calls, changes};
+use podium_api::authentication::tokens::{self, StoredKey};
+use podium_api::host_traits::{IdSource as _, SystemIds};
+use podium_api::key_rotation::{RotationInputs, RotationRing, RotationStep};
+use podium_api::{Pipeline, User, key_watch, step_executor};
 use podium_store::{Guard, Operation, Outcome, Record, Revision, Transaction, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, namespace, object};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::root::Root;
-use super::trust_bundle::{self, Published};
-use super::{CLUSTER, Purpose, Roots, bundle, front_proxy};
+use super::root::RootCa;
+use super::trust_bundle::{self, PublishedKeys};
+use super::{CLUSTER, CaPurpose, Roots, bundle, front_proxy};
 
 const DAY_SECONDS: i64 = 24 * 3600;
 /// A key signs tokens for so long.
@@ -33,7 +33,7 @@ const SPREAD: Duration = Duration::from_secs(10);
 const LOOKS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// See the module.
-pub struct Turner {
+pub struct RotationController {
     pipeline: Pipeline,
     /// For keys of tokens.
     period: Option<i64>,
@@ -42,7 +42,7 @@ pub struct Turner {
     told: BTreeMap<Arc<str>, (Revision, Instant)>,
 }
 
-impl Turner {
+impl RotationController {
     /// `by_itself`: whether keys for tokens are replaced unasked. They must not be where somebody else serves a copy of them.
     pub fn new(pipeline: Pipeline, by_itself: bool) -> Self {
         let period = by_itself.then_some(TOKEN_KEY_SECONDS);
@@ -66,7 +66,7 @@ impl Turner {
                 let waits = self.look(standing.term).await;
                 tokio::select! {
                     () = tokio::time::sleep(if waits { LOOKS.0 } else { LOOKS.1 }) => {}
-                    () = changes::of(&*store, &followed, seen) => {}
+                    () = key_watch::of(&*store, &followed, seen) => {}
                 }
             }
         })
@@ -94,36 +94,39 @@ impl Turner {
 
     fn turn_roots(
         &mut self,
-        purpose: Purpose,
+        purpose: CaPurpose,
         record: &Record,
         view: &View,
-    ) -> anyhow::Result<Option<(Turn, Vec<u8>)>> {
+    ) -> anyhow::Result<Option<(RotationStep, Vec<u8>)>> {
         let mut roots: Roots = serde_json::from_slice(&record.value)?;
         let is_told = || awaited(purpose, &roots, view).is_none();
         let Some((turn, now)) = self.due(&roots, record, None, is_told) else { return Ok(None) };
-        roots.take(turn, (now, 0), |signer| Root::make(purpose, Some(signer)))?;
+        roots.take(turn, (now, 0), |signer| RootCa::make(purpose, Some(signer)))?;
         Ok(Some((turn, serde_json::to_vec(&roots)?)))
     }
 
-    fn turn_token_keys(&mut self, record: &Record) -> anyhow::Result<Option<(Turn, Vec<u8>)>> {
-        let mut keys = KeptKey::ring(&record.value)?;
+    fn turn_token_keys(
+        &mut self,
+        record: &Record,
+    ) -> anyhow::Result<Option<(RotationStep, Vec<u8>)>> {
+        let mut keys = StoredKey::ring(&record.value)?;
         let Some((turn, now)) = self.due(&keys, record, self.period, || true) else {
             return Ok(None);
         };
-        keys.take(turn, (now, TOKEN_OVERLAP_SECONDS), |_| KeptKey::make())?;
-        Ok(Some((turn, KeptKey::record(keys)?)))
+        keys.take(turn, (now, TOKEN_OVERLAP_SECONDS), |_| StoredKey::make())?;
+        Ok(Some((turn, StoredKey::record(keys)?)))
     }
 
     /// The turn to take, and the time. `is_told`: whether the state tells everybody of the ring; asked only if a turn waits for it.
     fn due<Key>(
         &mut self,
-        ring: &Ring<Key>,
+        ring: &RotationRing<Key>,
         record: &Record,
         period: Option<i64>,
         is_told: impl FnOnce() -> bool,
-    ) -> Option<(Turn, i64)> {
+    ) -> Option<(RotationStep, i64)> {
         let now = self.pipeline.now().wall.as_second();
-        let plan = |has_spread| ring.plan(Sight { now, has_spread, period });
+        let plan = |has_spread| ring.plan(RotationInputs { now, has_spread, period });
         let known = self.told.remove(&record.key).filter(|(at, _)| *at == record.mod_revision);
         let turn = plan(true)?;
         if plan(false) == Some(turn)
@@ -137,7 +140,7 @@ impl Turner {
         None
     }
 
-    async fn write(&self, term: u64, record: &Record, turn: Turn, value: Vec<u8>) {
+    async fn write(&self, term: u64, record: &Record, turn: RotationStep, value: Vec<u8>) {
         let key = Arc::clone(&record.key);
         let transaction = Transaction {
             id: TransactionId(SystemIds.random()),
@@ -157,16 +160,16 @@ impl Turner {
         let record = view.get(CLUSTER.key);
         let roots = record.and_then(|it| serde_json::from_slice::<Roots>(&it.value).ok());
         let token_keys = self.pipeline.token_keys().map(|keys| keys.ids()).unwrap_or_default();
-        let published = roots.map(|it| Published { authority_pem: bundle(&it), token_keys });
+        let published = roots.map(|it| PublishedKeys { authority_pem: bundle(&it), token_keys });
         let Some(step) = published.and_then(|it| it.step(view)) else { return true };
-        let made = calls::make(&self.pipeline, &User::system("authority"), step).await;
+        let made = step_executor::make(&self.pipeline, &User::system("authority"), step).await;
         made.inspect_err(|status| tracing::debug!(message = status.message, "cannot publish yet"))
             .is_ok()
     }
 }
 
 /// An object that is to tell of these roots, and does not yet.
-pub(super) fn awaited(purpose: Purpose, roots: &Roots, view: &View) -> Option<String> {
+pub(super) fn awaited(purpose: CaPurpose, roots: &Roots, view: &View) -> Option<String> {
     let pem = bundle(roots);
     let lags = |namespace: &str, name: &str, field: &str| {
         let key = ObjectKey::new(resources::CONFIG_MAPS, namespace, name);
@@ -178,7 +181,7 @@ pub(super) fn awaited(purpose: Purpose, roots: &Roots, view: &View) -> Option<St
         let name = "extension-apiserver-authentication";
         return lags(namespace::SYSTEM, name, "requestheader-client-ca-file");
     }
-    if Published::of(view).is_none_or(|it| it.authority_pem != pem) {
+    if PublishedKeys::of(view).is_none_or(|it| it.authority_pem != pem) {
         return Some(format!("ClusterTrustBundle {}", trust_bundle::key().name));
     }
     let all = ObjectKey::prefix(&resources::NAMESPACES, None);

@@ -4,29 +4,29 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use podium_api::Status;
-use podium_api::authentication::admin_keys::{self, Administrators, Refusal};
+use podium_api::authentication::admin_keys::{self, AdminKeyError, Administrators};
 use podium_api::authentication::client_certificate::AdminKey;
-use podium_api::authentication::tokens::{self, KeptKey};
-use podium_api::http::{Rotation, RotationOrder};
-use podium_api::rotation::{Full, Ring, Stage};
-use podium_api::seams::{Ids as _, SystemIds};
+use podium_api::authentication::tokens::{self, StoredKey};
+use podium_api::host_traits::{IdSource as _, SystemIds};
+use podium_api::http::{Rotation, RotationRequest};
+use podium_api::key_rotation::{KeyPhase, RingFull, RotationRing};
 use podium_store::{Guard, Operation, Outcome, StoreHandle, Transaction, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::time::print_time;
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
-use super::root::Root;
+use super::root::RootCa;
 use super::rotation::{TOKEN_OVERLAP_SECONDS, awaited};
-use super::{Authority, CLUSTER, Purpose, Roots, front_proxy};
+use super::{CLUSTER, CaPurpose, CertificateAuthority, Roots, front_proxy};
 
 /// What nodes say of themselves that follow the keys on record, in `status.declaredFeatures`.
 pub const FEATURE: &str = "KeyRotation";
 
 /// See the module.
-pub struct Orders {
+pub struct RotationHandler {
     pub store: Arc<dyn StoreHandle>,
-    pub authority: Arc<Authority>,
+    pub authority: Arc<CertificateAuthority>,
     /// The administrator's key of this machine's config.
     pub configured: AdminKey,
 }
@@ -34,8 +34,8 @@ pub struct Orders {
 /// Keys of the store, and their new values.
 type Writes = Vec<(&'static str, Vec<u8>)>;
 
-impl Rotation for Orders {
-    fn carry_out(&self, order: RotationOrder) -> BoxFuture<'_, Result<Value, Status>> {
+impl Rotation for RotationHandler {
+    fn carry_out(&self, order: RotationRequest) -> BoxFuture<'_, Result<Value, Status>> {
         Box::pin(async move {
             let failed = |error| Status::from_store(&error);
             let mut view = self.store.read().await.map_err(failed)?;
@@ -50,24 +50,26 @@ impl Rotation for Orders {
             // What this voter signs from now on is by the root that it names.
             self.authority.take(&*self.store);
             match order {
-                RotationOrder::Renew => Ok(json!({"authority": self.authority.pem()})),
+                RotationRequest::Renew => Ok(json!({"authority": self.authority.pem()})),
                 _ => self.survey(&view).map_err(internal),
             }
         })
     }
 }
 
-impl Orders {
-    fn decide(&self, order: &RotationOrder, view: &View) -> Result<Option<Transaction>, Status> {
+impl RotationHandler {
+    fn decide(&self, order: &RotationRequest, view: &View) -> Result<Option<Transaction>, Status> {
         let now = jiff::Timestamp::now().as_second();
         let writes = match order {
-            RotationOrder::Look | RotationOrder::Renew => return Ok(None),
-            RotationOrder::Authority { overlap } => other_roots(view, now, overlap.map(i64::from))?,
-            RotationOrder::Tokens { now: at_once } => other_token_key(view, now, *at_once)?,
-            RotationOrder::Admit { key, asker } => {
+            RotationRequest::Look | RotationRequest::Renew => return Ok(None),
+            RotationRequest::Authority { overlap } => {
+                other_roots(view, now, overlap.map(i64::from))?
+            }
+            RotationRequest::Tokens { now: at_once } => other_token_key(view, now, *at_once)?,
+            RotationRequest::Admit { key, asker } => {
                 administrators(view, |all| all.admit(key, asker.as_ref()))?
             }
-            RotationOrder::KeepOnly(key) => {
+            RotationRequest::KeepOnly(key) => {
                 administrators(view, |all| all.keep_only(key, &self.configured))?
             }
         };
@@ -88,7 +90,7 @@ impl Orders {
     }
 
     fn survey(&self, view: &View) -> anyhow::Result<Value> {
-        let keys = view.get(tokens::KEY).map(|it| KeptKey::ring(&it.value)).transpose()?;
+        let keys = view.get(tokens::KEY).map(|it| StoredKey::ring(&it.value)).transpose()?;
         let keys = keys.map(|keys| told(&keys, |key| Ok(key.id()?))).transpose()?;
         Ok(json!({
             "authority": told_of_roots(CLUSTER, view)?,
@@ -99,15 +101,15 @@ impl Orders {
     }
 }
 
-fn name(order: &RotationOrder) -> &'static str {
+fn name(order: &RotationRequest) -> &'static str {
     match order {
-        RotationOrder::Look | RotationOrder::Renew => "none",
-        RotationOrder::Authority { overlap: Some(_) } => "another authority",
-        RotationOrder::Authority { overlap: None } => "another authority, at once",
-        RotationOrder::Tokens { now: false } => "another key for tokens",
-        RotationOrder::Tokens { now: true } => "another key for tokens, at once",
-        RotationOrder::Admit { .. } => "one more administrator's key",
-        RotationOrder::KeepOnly(_) => "administrators' keys revoked",
+        RotationRequest::Look | RotationRequest::Renew => "none",
+        RotationRequest::Authority { overlap: Some(_) } => "another authority",
+        RotationRequest::Authority { overlap: None } => "another authority, at once",
+        RotationRequest::Tokens { now: false } => "another key for tokens",
+        RotationRequest::Tokens { now: true } => "another key for tokens, at once",
+        RotationRequest::Admit { .. } => "one more administrator's key",
+        RotationRequest::KeepOnly(_) => "administrators' keys revoked",
     }
 }
 
@@ -116,7 +118,7 @@ fn other_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, St
     let mut writes = Vec::new();
     for purpose in [CLUSTER, front_proxy::PURPOSE] {
         let Some(mut roots) = purpose.read(view).map_err(internal)? else { continue };
-        let root = Root::make(purpose, Some(&roots.signer.key)).map_err(internal)?;
+        let root = RootCa::make(purpose, Some(&roots.signer.key)).map_err(internal)?;
         match overlap {
             Some(overlap) => roots.announce(root, now, overlap).map_err(full)?,
             None => roots = Roots::alone(root, Some(now)),
@@ -130,18 +132,18 @@ fn other_token_key(view: &View, now: i64, at_once: bool) -> Result<Writes, Statu
     let none =
         || Status::unprocessable("this cluster gives no tokens until all its nodes know them");
     let record = view.get(tokens::KEY).ok_or_else(none)?;
-    let mut keys = KeptKey::ring(&record.value).map_err(Status::internal)?;
-    let key = KeptKey::make().map_err(Status::internal)?;
+    let mut keys = StoredKey::ring(&record.value).map_err(Status::internal)?;
+    let key = StoredKey::make().map_err(Status::internal)?;
     match at_once {
-        true => keys = Ring::alone(key, Some(now)),
+        true => keys = RotationRing::alone(key, Some(now)),
         false => keys.announce(key, now, TOKEN_OVERLAP_SECONDS).map_err(full)?,
     }
-    Ok(vec![(tokens::KEY, KeptKey::record(keys).map_err(Status::internal)?)])
+    Ok(vec![(tokens::KEY, StoredKey::record(keys).map_err(Status::internal)?)])
 }
 
 fn administrators(
     view: &View,
-    change: impl FnOnce(&mut Administrators) -> Result<(), Refusal>,
+    change: impl FnOnce(&mut Administrators) -> Result<(), AdminKeyError>,
 ) -> Result<Writes, Status> {
     let mut all = Administrators::of(view);
     change(&mut all).map_err(|refusal| Status::not_allowed(&refusal.to_string()))?;
@@ -163,25 +165,25 @@ fn older_voter(view: &View) -> Option<String> {
     found.map(|node| object::name(&node).to_owned())
 }
 
-fn told_of_roots(purpose: Purpose, view: &View) -> anyhow::Result<Value> {
+fn told_of_roots(purpose: CaPurpose, view: &View) -> anyhow::Result<Value> {
     let Some(roots) = purpose.read(view)? else { return Ok(Value::Null) };
     Ok(json!({
-        "keys": told(&roots, Root::fingerprint)?,
+        "keys": told(&roots, RootCa::fingerprint)?,
         "waitsFor": roots.is_turning().then(|| awaited(purpose, &roots, view)),
         "leadsOn": roots.entries().all(|it| it.key.leads_on()),
     }))
 }
 
 fn told<Key>(
-    ring: &Ring<Key>,
+    ring: &RotationRing<Key>,
     id: impl Fn(&Key) -> anyhow::Result<String>,
 ) -> anyhow::Result<Vec<Value>> {
     let time = |second: i64| jiff::Timestamp::from_second(second).ok().map(print_time);
-    let tell = |key: &Key, stage: Stage| {
+    let tell = |key: &Key, stage: KeyPhase| {
         let (stage, since, until) = match stage {
-            Stage::Announced { since, .. } => ("Announced", time(since), None),
-            Stage::Signs { since } => ("Signs", since.and_then(time), None),
-            Stage::Retired { until } => ("Retired", None, time(until)),
+            KeyPhase::Announced { since, .. } => ("Announced", time(since), None),
+            KeyPhase::Signs { since } => ("Signs", since.and_then(time), None),
+            KeyPhase::Retired { until } => ("Retired", None, time(until)),
         };
         Ok(json!({"id": id(key)?, "stage": stage, "since": since, "until": until}))
     };
@@ -192,6 +194,6 @@ fn internal(error: anyhow::Error) -> Status {
     Status::internal(format!("{error:#}"))
 }
 
-fn full(error: Full) -> Status {
+fn full(error: RingFull) -> Status {
     Status::unprocessable(error.to_string())
 }

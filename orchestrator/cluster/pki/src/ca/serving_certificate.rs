@@ -12,7 +12,7 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 use tokio::sync::watch;
 
-use super::{Authority, Roots};
+use super::{CertificateAuthority, Roots};
 
 /// Of a server's certificate.
 pub(super) const LIFE: time::Duration = time::Duration::days(365);
@@ -21,7 +21,7 @@ pub(super) const LIFE: time::Duration = time::Duration::days(365);
 pub(super) const GRACE: time::Duration = time::Duration::days(9 * 365);
 
 /// A certificate with its key.
-pub(super) struct Issued {
+pub(super) struct IssuedCertificate {
     pub(super) certified: Arc<CertifiedKey>,
     pub(super) until: OffsetDateTime,
     /// The authority as it was then.
@@ -30,21 +30,21 @@ pub(super) struct Issued {
 
 /// The certificate that this node shows now.
 #[derive(Clone)]
-pub struct Shown {
-    authority: Arc<Authority>,
-    held: Arc<Mutex<(Issued, watch::Receiver<ServerNames>)>>,
+pub struct ServingCertificate {
+    authority: Arc<CertificateAuthority>,
+    held: Arc<Mutex<(IssuedCertificate, watch::Receiver<ServerNames>)>>,
 }
 
-impl std::fmt::Debug for Shown {
+impl std::fmt::Debug for ServingCertificate {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str("Shown")
     }
 }
 
-impl Shown {
+impl ServingCertificate {
     /// Issues the first certificate, and from now on another whenever it has aged, or its names or the authority have changed.
     pub fn start(
-        authority: Arc<Authority>,
+        authority: Arc<CertificateAuthority>,
         mut names: watch::Receiver<ServerNames>,
     ) -> anyhow::Result<Self> {
         let issued = authority.issue(&names.borrow_and_update())?;
@@ -68,12 +68,12 @@ impl Shown {
         Arc::clone(&issued.certified)
     }
 
-    fn held(&self) -> MutexGuard<'_, (Issued, watch::Receiver<ServerNames>)> {
+    fn held(&self) -> MutexGuard<'_, (IssuedCertificate, watch::Receiver<ServerNames>)> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for ServingCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.renewed())
     }
@@ -133,8 +133,10 @@ mod tests {
 
     #[test]
     fn the_server_is_certified_for_every_way_to_reach_it() {
-        let issued =
-            Authority::make(crate::ca::CLUSTER).expect("made").issue(&names()).expect("issued");
+        let issued = CertificateAuthority::make(crate::ca::CLUSTER)
+            .expect("made")
+            .issue(&names())
+            .expect("issued");
         let (_, certificate) = X509Certificate::from_der(&issued.certified.cert[0]).expect("it");
         let san = certificate.subject_alternative_name().expect("names").expect("names");
         let addresses = san.value.general_names.iter().filter_map(|name| match name {
@@ -149,9 +151,9 @@ mod tests {
 
     #[test]
     fn new_names_and_age_get_a_new_certificate() {
-        let authority = Arc::new(Authority::make(crate::ca::CLUSTER).expect("made"));
+        let authority = Arc::new(CertificateAuthority::make(crate::ca::CLUSTER).expect("made"));
         let (sender, receiver) = watch::channel(names());
-        let shown = Shown::start(authority, receiver).expect("issued");
+        let shown = ServingCertificate::start(authority, receiver).expect("issued");
         let is_renewed = || shown.certificate() != shown.renewed().cert[0];
         assert!(!is_renewed());
         sender.send_modify(|names| names.others.push("n3".to_owned()));

@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use podium_api::authentication::certificate_signer::Certifier;
+use podium_api::authentication::certificate_signer::ClientCertSigner;
 use podium_api::authentication::client_certificate::AdminKey;
+use podium_api::host_traits::SystemClock;
 use podium_api::http::{Server, serve, tls_config_on_record};
 use podium_api::pipeline::Config;
-use podium_api::seams::SystemClock;
 use podium_api::streams::NoPodStreams;
-use podium_api::{Pipeline, User, bootstrap, calls};
+use podium_api::{Pipeline, User, bootstrap, step_executor};
 use podium_store::EphemeralStore;
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, Step};
@@ -34,7 +34,7 @@ const ROTATION: &str = "/podium/v1/rotation";
 
 struct Voter {
     pipeline: Pipeline,
-    authority: Arc<Authority>,
+    authority: Arc<CertificateAuthority>,
     api: SocketAddr,
     admin: Client,
 }
@@ -91,7 +91,8 @@ async fn put(store: &dyn StoreHandle, key: &str, value: Vec<u8>) {
 impl Voter {
     async fn start() -> Self {
         let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
-        let authority = Arc::new(Authority::obtain(&*store).await.expect("an authority"));
+        let authority =
+            Arc::new(CertificateAuthority::obtain(&*store).await.expect("an authority"));
         tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&store)));
         crate::service_account_tokens::prepare(Arc::clone(&store)).await;
         let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
@@ -104,13 +105,14 @@ impl Voter {
             other_addresses: Vec::new(),
             service: Ipv4Addr::new(10, 96, 0, 1),
         };
-        let shown = Shown::start(Arc::clone(&authority), watch::channel(names).1).expect("shown");
+        let shown = ServingCertificate::start(Arc::clone(&authority), watch::channel(names).1)
+            .expect("shown");
         let (key, _) = new_key();
         let own = AdminKey(key.subject_public_key_info());
         let tls = tls_config_on_record(Arc::clone(&store), Arc::new(shown), own.clone());
         let server = Server::new(pipeline.clone(), Arc::new(NoPodStreams));
         server.certify_by(authority.clone());
-        server.rotate_by(Arc::new(Orders {
+        server.rotate_by(Arc::new(RotationHandler {
             store,
             authority: authority.clone(),
             configured: own.clone(),
@@ -171,7 +173,8 @@ impl Voter {
 
     async fn make(&self, resource: GroupResource, object: Value) {
         let made =
-            calls::make(&self.pipeline, &User::admin(), Step::Create { resource, object }).await;
+            step_executor::make(&self.pipeline, &User::admin(), Step::Create { resource, object })
+                .await;
         made.unwrap_or_else(|status| panic!("{}", status.message));
     }
 
@@ -192,7 +195,7 @@ impl Voter {
 
     /// A member that has just begun to lead looks so often.
     async fn lead(&self, looks: usize) {
-        let mut turner = Turner::new(self.pipeline.clone(), false);
+        let mut turner = RotationController::new(self.pipeline.clone(), false);
         turner.spread = Duration::ZERO;
         for _ in 0..looks {
             turner.look(1).await;
@@ -208,10 +211,11 @@ impl Voter {
 #[tokio::test]
 async fn a_cluster_has_one_authority() {
     let store = EphemeralStore::default();
-    let (one, two) = tokio::join!(Authority::obtain(&store), Authority::obtain(&store));
+    let (one, two) =
+        tokio::join!(CertificateAuthority::obtain(&store), CertificateAuthority::obtain(&store));
     let (one, two) = (one.expect("one"), two.expect("two"));
     assert_eq!(one.pem(), two.pem());
-    assert_eq!(Authority::obtain(&store).await.expect("three").pem(), one.pem());
+    assert_eq!(CertificateAuthority::obtain(&store).await.expect("three").pem(), one.pem());
     assert_eq!(store.local().range("/registry/").count(), 0);
 }
 
@@ -231,7 +235,7 @@ async fn the_authority_is_replaced_under_changing_leaders_and_nobody_is_refused_
         voter.authority.take(&**voter.pipeline.store());
         let patch = json!({"data": {"ca.crt": voter.authority.pem()}});
         let step = Step::Patch { key, subresource: None, patch };
-        assert!(calls::make(&voter.pipeline, &User::admin(), step).await.is_ok());
+        assert!(step_executor::make(&voter.pipeline, &User::admin(), step).await.is_ok());
     };
     tell_pods().await;
     voter.lead(1).await;
@@ -264,7 +268,7 @@ async fn what_a_stolen_authority_and_token_key_have_signed_ends_at_once() {
     voter.lead(5).await;
     assert_eq!(voter.stages("tokens").await, ["Signs", "Retired"]);
     let cuts = (voter.stay(&anna).await, voter.stay(&robot).await);
-    let published = || Published::of(&voter.pipeline.store().local()).expect("published");
+    let published = || PublishedKeys::of(&voter.pipeline.store().local()).expect("published");
     assert!(!published().voids(token.as_str().expect("a token")));
     voter.order(&voter.admin, "authority").await;
     voter.order(&voter.admin, "authority?now=true").await;
@@ -308,9 +312,11 @@ async fn a_voter_takes_an_authority_of_an_earlier_version_and_serves_by_it_while
     timeout(LIMIT, taken).await.expect("in time");
     assert_eq!(voter.ask(&client(&first.pem(), None), "GET /version").await.0, 200);
     let mut roots = Roots::clone(&voter.authority.roots());
-    let next = Root::make(CLUSTER, Some(&roots.signer.key)).expect("made");
+    let next = RootCa::make(CLUSTER, Some(&roots.signer.key)).expect("made");
     roots.announce(next.clone(), 0, i64::MAX).expect("room");
-    roots.take(podium_api::rotation::Turn::Promote, (0, 0), |_| Err(())).expect("promoted");
+    roots
+        .take(podium_api::key_rotation::RotationStep::Promote, (0, 0), |_| Err(()))
+        .expect("promoted");
     let record = serde_json::to_value(&roots).expect("JSON");
     assert_eq!(record["certificate"], next.certificate, "where the earlier version reads it");
     put(&**store, CLUSTER.key, record.to_string().into_bytes()).await;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use podium_api::authentication::tokens::Keys;
-use podium_api::changes;
+use podium_api::key_watch;
 use podium_store::{StoreHandle, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step, object};
@@ -20,14 +20,14 @@ const TOKEN_KEYS: &str = "podium.dev/token-keys";
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Published {
+pub struct PublishedKeys {
     /// The roots that are trusted; the first signs.
     pub authority_pem: String,
     /// None if that is not known.
     pub(super) token_keys: Vec<String>,
 }
 
-impl Published {
+impl PublishedKeys {
     /// What a machine knows before it has the state.
     pub fn at_first(authority_pem: &str) -> Self {
         Self { authority_pem: authority_pem.to_owned(), token_keys: Vec::new() }
@@ -39,13 +39,13 @@ impl Published {
         tokio::spawn(async move {
             let stored = key().storage_key();
             loop {
-                let view = podium_uplink::follow::first_known(&*state).await;
+                let view = podium_uplink::informer::first_known(&*state).await;
                 let (seen, told) = (view.revision(), Self::of(&view));
                 drop(view);
                 if let Some(told) = told.filter(|told| *told != *sender.borrow()) {
                     sender.send_replace(told);
                 }
-                changes::of(&*state, &[&stored], seen).await;
+                key_watch::of(&*state, &[&stored], seen).await;
             }
         });
         receiver

@@ -4,14 +4,14 @@
 //! ([`podium_api::authentication::person`]).
 
 use podium_api::Status;
-use podium_api::authentication::certificate_signer::Certifier;
+use podium_api::authentication::certificate_signer::ClientCertSigner;
 use podium_api::authentication::person::PEOPLE;
 use rcgen::{DistinguishedName, DnType};
 
 use super::node_certificate::{CertifyError, uid};
-use super::{Authority, never};
+use super::{CertificateAuthority, never};
 
-impl Certifier for Authority {
+impl ClientCertSigner for CertificateAuthority {
     fn certify_person(
         &self,
         name: &str,
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn a_person_is_known_by_the_record_that_the_certificate_names() {
         let (authority, key) = (
-            Authority::make(crate::ca::CLUSTER).expect("made"),
+            CertificateAuthority::make(crate::ca::CLUSTER).expect("made"),
             KeyPair::generate().expect("a key"),
         );
         let request = CertificateParams::default().serialize_request(&key).expect("a request");

@@ -1,8 +1,8 @@
 use podium_api::authentication::client_certificate::{AdminKey, user_of};
 use podium_api::authentication::person::PEOPLE;
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::patch::Patch;
 use podium_api::pipeline::{Config, ReadOptions, WriteOptions};
-use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::{Status, Target};
 use podium_store::{EphemeralStore, StoreHandle as _};
 use rcgen::{CertificateParams, DnType, KeyPair};
@@ -23,7 +23,7 @@ struct Cluster {
 impl Cluster {
     async fn new() -> Self {
         let store = EphemeralStore::default();
-        let authority = Arc::new(Authority::obtain(&store).await.expect("an authority"));
+        let authority = Arc::new(CertificateAuthority::obtain(&store).await.expect("an authority"));
         let clock = Arc::new(SystemClock::default());
         let api = Arc::new(store.clone());
         let pipeline = Pipeline::new(api, clock, Arc::new(SystemIds), Config::default());
@@ -54,7 +54,7 @@ impl Cluster {
         pipeline.patch(&User::admin(), &target, &patch, &options).await.expect("approved");
         let prefix = ObjectKey::prefix(&resources::CERTIFICATE_SIGNING_REQUESTS, None);
         let records = self.store.local().range(&prefix).cloned().collect();
-        assert!(self.signer.settle_all(&News::All(records)).await);
+        assert!(self.signer.settle_all(&InformerEvent::All(records)).await);
         let (user, target) = (User::admin(), self.target("jane"));
         let read = pipeline.get(&user, &target, &ReadOptions::default()).await;
         read.expect("there").value()

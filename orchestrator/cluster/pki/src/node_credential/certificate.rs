@@ -11,14 +11,14 @@ use super::{AUTHORITY, PAIR};
 
 /// A credential that was looked at.
 #[derive(Debug)]
-pub struct Held {
+pub struct ValidCredential {
     /// When the certificate ends.
     pub until: OffsetDateTime,
 }
 
 /// Why something is no credential of this node.
 #[derive(Debug, thiserror::Error)]
-pub enum Unfit {
+pub enum InvalidCredential {
     #[error("it has no certificate that can be read")]
     Certificate,
     #[error("it has no key that can be read")]
@@ -31,28 +31,32 @@ pub enum Unfit {
     AnotherAuthority,
 }
 
-impl Held {
+impl ValidCredential {
     /// Looks at a certificate and key in PEM, which should be of this node and this authority.
-    pub fn parse(pem: &str, node: &str, authority_pem: &str) -> Result<Self, Unfit> {
+    pub fn parse(pem: &str, node: &str, authority_pem: &str) -> Result<Self, InvalidCredential> {
         let der = |pem: &str| {
-            CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| Unfit::Certificate)
+            CertificateDer::from_pem_slice(pem.as_bytes())
+                .map_err(|_| InvalidCredential::Certificate)
         };
         let (der, authority) = (der(pem)?, der(authority_pem)?);
-        let parse =
-            |der| X509Certificate::from_der(der).map(|(_, it)| it).map_err(|_| Unfit::Certificate);
+        let parse = |der| {
+            X509Certificate::from_der(der)
+                .map(|(_, it)| it)
+                .map_err(|_| InvalidCredential::Certificate)
+        };
         let (certificate, authority) = (parse(&der)?, parse(&authority)?);
         let begin = pem.find("-----BEGIN PRIVATE KEY-----").unwrap_or(pem.len());
-        let key = KeyPair::from_pem(&pem[begin..]).map_err(Unfit::Key)?;
+        let key = KeyPair::from_pem(&pem[begin..]).map_err(InvalidCredential::Key)?;
         if certificate.public_key().raw != key.subject_public_key_info() {
-            return Err(Unfit::AnotherKey);
+            return Err(InvalidCredential::AnotherKey);
         }
         let name = certificate.subject().iter_common_name().next();
         let name = name.and_then(|name| name.as_str().ok()).unwrap_or_default();
         if name.strip_prefix(authentication::NODE_PREFIX) != Some(node) {
-            return Err(Unfit::AnotherNode(name.to_owned()));
+            return Err(InvalidCredential::AnotherNode(name.to_owned()));
         }
         if certificate.verify_signature(Some(authority.public_key())).is_err() {
-            return Err(Unfit::AnotherAuthority);
+            return Err(InvalidCredential::AnotherAuthority);
         }
         Ok(Self { until: certificate.validity().not_after.to_datetime() })
     }

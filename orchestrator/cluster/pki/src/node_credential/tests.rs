@@ -5,18 +5,18 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use futures::future::BoxFuture;
 use podium_api::authentication::client_certificate::AdminKey;
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::http::{
-    Rotation as _, RotationOrder, Server, TlsParts, serve as serve_api, tls_config,
+    Rotation as _, RotationRequest, Server, TlsParts, serve as serve_api, tls_config,
 };
 use podium_api::patch::Patch;
 use podium_api::pipeline::{Config, DeleteOptions, WriteOptions};
-use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::NoPodStreams;
 use podium_api::{Pipeline, User, bootstrap};
 use podium_store::EphemeralStore;
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, object};
-use podium_uplink::worker::{NodeService, Session, Visitor, serve};
+use podium_uplink::worker::{AuthenticatedNode, NodeService, Session, serve};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -28,7 +28,7 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::*;
-use crate::ca::{Authority, Orders, ServerNames, Shown};
+use crate::ca::{CertificateAuthority, RotationHandler, ServerNames, ServingCertificate};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const DAY: time::Duration = time::Duration::DAY;
@@ -36,7 +36,7 @@ const DAY: time::Duration = time::Duration::DAY;
 /// A voter, and the way of the node `n4` to it.
 struct Voter {
     desk: NodeService,
-    authority: Arc<Authority>,
+    authority: Arc<CertificateAuthority>,
     api: SocketAddr,
 }
 
@@ -45,7 +45,7 @@ impl Dial for Voter {
         Box::pin(async {
             let (here, there) = tokio::io::duplex(4096);
             let desk = self.desk.clone();
-            let visitor = Visitor { node: "n4".to_owned(), key: vec![4], address: None };
+            let visitor = AuthenticatedNode { node: "n4".to_owned(), key: vec![4], address: None };
             tokio::spawn(async move { drop(serve(there, &desk, &visitor).await) });
             Ok(Box::new(here) as Box<dyn Session>)
         })
@@ -54,12 +54,12 @@ impl Dial for Voter {
 
 /// What the API answered.
 #[derive(Debug)]
-struct Answer {
+struct ApiResponse {
     code: u16,
     body: Value,
 }
 
-impl Answer {
+impl ApiResponse {
     fn message(&self) -> &str {
         object::str_at(&self.body, &["message"]).unwrap_or_default()
     }
@@ -68,7 +68,7 @@ impl Answer {
 impl Voter {
     async fn start() -> Arc<Self> {
         let store = EphemeralStore::default();
-        let authority = Arc::new(Authority::obtain(&store).await.expect("an authority"));
+        let authority = Arc::new(CertificateAuthority::obtain(&store).await.expect("an authority"));
         let pipeline = Pipeline::new(
             Arc::new(store),
             Arc::new(SystemClock::default()),
@@ -87,7 +87,8 @@ impl Voter {
             service: Ipv4Addr::new(10, 96, 0, 1),
         };
         let names = watch::channel(names).1;
-        let shown = Shown::start(Arc::clone(&authority), names).expect("a certificate");
+        let shown =
+            ServingCertificate::start(Arc::clone(&authority), names).expect("a certificate");
         let admin = AdminKey(vec![1]);
         let parts = TlsParts {
             authority: authority.der().expect("a certificate"),
@@ -136,13 +137,13 @@ impl Voter {
         made.await.unwrap_or_else(|status| panic!("{}", status.message));
     }
 
-    fn keeper(self: &Arc<Self>, identity: &TempDir) -> Keeper {
-        let published = watch::channel(Published::at_first(&self.authority.pem())).1;
-        Keeper::new(identity.path(), "n4", published, Arc::clone(self) as _)
+    fn keeper(self: &Arc<Self>, identity: &TempDir) -> CredentialRenewer {
+        let published = watch::channel(PublishedKeys::at_first(&self.authority.pem())).1;
+        CredentialRenewer::new(identity.path(), "n4", published, Arc::clone(self) as _)
     }
 
     /// Asks the API with the certificate and key in `pem`, or with none.
-    async fn ask(&self, pem: Option<&str>, line: &str, body: &Value) -> io::Result<Answer> {
+    async fn ask(&self, pem: Option<&str>, line: &str, body: &Value) -> io::Result<ApiResponse> {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der().expect("a certificate")).expect("an authority");
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -181,11 +182,11 @@ fn patch_or_json(line: &str) -> &'static str {
     if line.starts_with("PATCH") { "application/merge-patch+json" } else { "application/json" }
 }
 
-fn parse(answer: &str) -> Answer {
+fn parse(answer: &str) -> ApiResponse {
     let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status line");
     let json = answer.find('{').zip(answer.rfind('}'));
     let json = json.map_or(Ok(Value::Null), |(from, to)| serde_json::from_str(&answer[from..=to]));
-    Answer { code, body: json.unwrap_or_else(|error| panic!("{error}: {answer}")) }
+    ApiResponse { code, body: json.unwrap_or_else(|error| panic!("{error}: {answer}")) }
 }
 
 /// The credential of `n4`, as it is on the disk.
@@ -320,7 +321,7 @@ async fn who_has_no_certificate_of_this_cluster_that_is_not_over_gets_nothing() 
     let ask = async |pem: Option<&str>| voter.ask(pem, &line, &Value::Null).await;
     assert_eq!(ask(Some(&pem)).await.expect("an answer").code, 200);
     assert_eq!(ask(None).await.expect("an answer").code, 401);
-    let by = |authority: &Authority, days: i32| {
+    let by = |authority: &CertificateAuthority, days: i32| {
         let key = KeyPair::generate().expect("a key");
         let request = CertificateParams::default().serialize_request(&key).expect("a request");
         let until = OffsetDateTime::now_utc() + DAY * days;
@@ -330,7 +331,8 @@ async fn who_has_no_certificate_of_this_cluster_that_is_not_over_gets_nothing() 
     };
     assert_eq!(ask(Some(&by(&voter.authority, 1))).await.expect("an answer").code, 200);
     ask(Some(&by(&voter.authority, -1))).await.expect_err("it is over");
-    let stranger = Authority::obtain(&EphemeralStore::default()).await.expect("an authority");
+    let stranger =
+        CertificateAuthority::obtain(&EphemeralStore::default()).await.expect("an authority");
     ask(Some(&by(&stranger, 1))).await.expect_err("of another cluster");
 }
 
@@ -448,12 +450,14 @@ async fn what_is_no_credential_of_this_node_is_made_anew() {
         assert!(keeper.read().is_none(), "{why}");
     }
     let authority = &voter.authority.pem();
-    assert!(Held::parse(&good, "n4", authority).is_ok());
-    let another = Held::parse(&good, "n5", authority).expect_err("of n4");
-    assert!(matches!(another, Unfit::AnotherNode(name) if name == "system:node:n4"));
-    let stranger = Authority::obtain(&EphemeralStore::default()).await.expect("an authority");
-    let another = Held::parse(&good, "n4", &stranger.pem()).expect_err("of another cluster");
-    assert!(matches!(another, Unfit::AnotherAuthority));
+    assert!(ValidCredential::parse(&good, "n4", authority).is_ok());
+    let another = ValidCredential::parse(&good, "n5", authority).expect_err("of n4");
+    assert!(matches!(another, InvalidCredential::AnotherNode(name) if name == "system:node:n4"));
+    let stranger =
+        CertificateAuthority::obtain(&EphemeralStore::default()).await.expect("an authority");
+    let another =
+        ValidCredential::parse(&good, "n4", &stranger.pem()).expect_err("of another cluster");
+    assert!(matches!(another, InvalidCredential::AnotherAuthority));
 }
 
 #[tokio::test]
@@ -461,8 +465,8 @@ async fn a_credential_follows_the_authority() {
     let voter = Voter::start().await;
     let identity = tempfile::tempdir().expect("a folder");
     let (authority, store) = (Arc::clone(&voter.authority), voter.desk.pipeline.store().clone());
-    let (publish, published) = watch::channel(Published::at_first(&authority.pem()));
-    let keeper = || Keeper::new(identity.path(), "n4", published.clone(), voter.clone());
+    let (publish, published) = watch::channel(PublishedKeys::at_first(&authority.pem()));
+    let keeper = || CredentialRenewer::new(identity.path(), "n4", published.clone(), voter.clone());
     let running = tokio::spawn(keeper().run(watch::Sender::new(None)));
     let is_kept = async || {
         while keeper().read().is_none() {
@@ -470,9 +474,9 @@ async fn a_credential_follows_the_authority() {
         }
     };
     timeout(LIMIT, is_kept()).await.expect("in time");
-    let orders = Orders { store, authority, configured: AdminKey(vec![1]) };
-    orders.carry_out(RotationOrder::Authority { overlap: None }).await.expect("another");
-    publish.send_replace(Published::at_first(&orders.authority.pem()));
+    let orders = RotationHandler { store, authority, configured: AdminKey(vec![1]) };
+    orders.carry_out(RotationRequest::Authority { overlap: None }).await.expect("another");
+    publish.send_replace(PublishedKeys::at_first(&orders.authority.pem()));
     assert!(keeper().read().is_none());
     timeout(LIMIT, is_kept()).await.expect("in time");
     running.abort();

@@ -1,9 +1,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_api::client::Voter;
+use podium_api::client::LocalClient;
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::pipeline::Config;
-use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::{Pipeline, bootstrap};
 use podium_store::EphemeralStore;
 use podium_types::time::print_time;
@@ -12,11 +12,12 @@ use podium_types::{GroupResource, from_value};
 use super::*;
 
 /// The node n1 of a voter, a pod on it, and what that asks for.
-async fn scene(source: Value) -> (PodCertificates, PodRef, CertificateWish) {
+async fn scene(source: Value) -> (PodCertificates, PodRef, PodCertificateParams) {
     let (store, clock) = (Arc::new(EphemeralStore::default()), Arc::new(SystemClock::default()));
     let pipeline = Pipeline::new(store, clock, Arc::new(SystemIds), Config::default());
     bootstrap::ensure(&pipeline, &[[10, 0, 2, 15].into()], 6443).await.expect("first objects");
-    let node = PodCertificates { client: Arc::new(Voter::new(pipeline, "n1")), node: "n1".into() };
+    let node =
+        PodCertificates { client: Arc::new(LocalClient::new(pipeline, "n1")), node: "n1".into() };
     let make = async |resource: GroupResource, object: Value| {
         let key = object::key_of(resource.clone(), &object);
         node.client.call(Step::Create { resource, object }).await.expect("made");
@@ -32,14 +33,14 @@ async fn scene(source: Value) -> (PodCertificates, PodRef, CertificateWish) {
     let uid = make(resources::PODS, json!({"metadata": metadata, "spec": spec})).await;
     let pod = PodRef { namespace: "default".into(), name: "web".into(), uid };
     let source = from_value(&source).expect("a source");
-    (node, pod, CertificateWish { account: "web".into(), source })
+    (node, pod, PodCertificateParams { account: "web".into(), source })
 }
 
-fn key_of(filed: &FiledRequest) -> ObjectKey {
+fn key_of(filed: &SubmittedRequest) -> ObjectKey {
     ObjectKey::new(resources::POD_CERTIFICATE_REQUESTS, "default", &filed.name)
 }
 
-async fn say(node: &PodCertificates, filed: &FiledRequest, verdict: &str, mut status: Value) {
+async fn say(node: &PodCertificates, filed: &SubmittedRequest, verdict: &str, mut status: Value) {
     status["conditions"] = json!([{
         "type": verdict, "status": "True", "reason": "Policy", "message": "as it is written",
         "lastTransitionTime": "2026-11-21T10:00:00Z",
@@ -55,7 +56,7 @@ async fn a_key_of_each_type_gets_its_certificate_through_the_api() {
         let source = json!({"signerName": "a.b/c", "keyType": key_type, "keyPath": "key"});
         let (node, pod, wish) = scene(source).await;
         let filed = node.request(&pod, &wish).await.expect("taken");
-        assert_eq!(node.answer(&pod, &filed.name).await.ok(), Some(SignerAnswer::Pending));
+        assert_eq!(node.answer(&pod, &filed.name).await.ok(), Some(SignerResponse::Pending));
         let request = node.client.get(&key_of(&filed)).await.expect("read").expect("there");
         assert_eq!(request["spec"]["maxExpirationSeconds"], 86400);
 
@@ -72,7 +73,7 @@ async fn a_key_of_each_type_gets_its_certificate_through_the_api() {
         });
         say(&node, &filed, ISSUED, status).await;
         let answer = node.answer(&pod, &filed.name).await.expect("read");
-        assert_eq!(answer, SignerAnswer::Issued { chain, refresh_after }, "{key_type}");
+        assert_eq!(answer, SignerResponse::Issued { chain, refresh_after }, "{key_type}");
     }
 }
 
@@ -91,8 +92,8 @@ async fn a_signer_hears_what_the_pod_says_and_the_pod_why_not() {
     say(&node, &filed, "Denied", json!({})).await;
     let (verdict, message) = ("Denied".to_owned(), "as it is written (Policy)".to_owned());
     let answer = node.answer(&pod, &filed.name).await.expect("read");
-    assert_eq!(answer, SignerAnswer::Refused { verdict, message });
-    assert_eq!(node.answer(&pod, "none").await.ok(), Some(SignerAnswer::Gone));
+    assert_eq!(answer, SignerResponse::Refused { verdict, message });
+    assert_eq!(node.answer(&pod, "none").await.ok(), Some(SignerResponse::Gone));
 }
 
 #[test]

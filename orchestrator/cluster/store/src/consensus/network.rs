@@ -16,7 +16,7 @@ use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
 use super::{Term, TypeConfig, Vote, ballot, payload_to_v2, position};
 use crate::config::Timings;
-use crate::fence::Fence;
+use crate::epoch_fence::EpochFence;
 use crate::format::{v1, v2};
 use crate::member::{Member, MemberId};
 use crate::snapshot::{Snapshot, Snapshots};
@@ -34,7 +34,7 @@ pub(crate) struct Network {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) timings: Timings,
     pub(crate) snapshots: Arc<Snapshots>,
-    pub(crate) fence: Arc<Fence>,
+    pub(crate) fence: Arc<EpochFence>,
 }
 
 /// A connection to one member.
@@ -43,7 +43,7 @@ pub(crate) struct Connection {
     transport: Arc<dyn Transport>,
     timings: Timings,
     snapshots: Arc<Snapshots>,
-    fence: Arc<Fence>,
+    fence: Arc<EpochFence>,
 }
 
 impl<R: AsyncRuntime> RaftNetworkFactory<TypeConfig<R>> for Network {
@@ -106,7 +106,7 @@ fn rpc_error<R: AsyncRuntime>(error: &CallError) -> RPCError<TypeConfig<R>> {
 }
 
 impl Connection {
-    async fn call<R: AsyncRuntime, T: crate::format::Frozen>(
+    async fn call<R: AsyncRuntime, T: crate::format::StableFormat>(
         &self,
         kind: MessageKind,
         request: &T,

@@ -54,7 +54,7 @@ fn change(bytes: &mut Vec<u8>, write: &Write) {
 }
 
 #[derive(Debug, Default)]
-struct Folder {
+struct Directory {
     files: BTreeMap<String, Arc<Mutex<Contents>>>,
     durable: BTreeMap<String, Arc<Mutex<Contents>>>,
     capacity: Option<usize>,
@@ -65,7 +65,7 @@ struct Folder {
     cuts: Option<Vec<MemoryDisk>>,
 }
 
-impl Folder {
+impl Directory {
     fn has_room_for(&self, more: usize) -> bool {
         let used: usize = self.files.values().map(|file| lock(file).now.len()).sum();
         self.capacity.is_none_or(|capacity| used + more <= capacity)
@@ -79,7 +79,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// See the module. Clones are the same disk.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryDisk {
-    folder: Arc<Mutex<Folder>>,
+    folder: Arc<Mutex<Directory>>,
 }
 
 impl MemoryDisk {
@@ -107,7 +107,7 @@ impl MemoryDisk {
     /// What would be left if the power went now.
     #[must_use]
     pub fn after_power_cut(&self) -> Self {
-        let mut folder = Folder::default();
+        let mut folder = Directory::default();
         for (name, file) in &lock(&self.folder).durable {
             let bytes = lock(file).durable.clone();
             folder.insert(name, bytes);
@@ -151,7 +151,7 @@ impl MemoryDisk {
     }
 }
 
-impl Folder {
+impl Directory {
     fn insert(&mut self, name: &str, bytes: Vec<u8>) {
         let contents = Contents { now: bytes.clone(), unsynced: Vec::new(), durable: bytes };
         let file = Arc::new(Mutex::new(contents));

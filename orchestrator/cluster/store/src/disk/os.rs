@@ -26,13 +26,13 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// A thread that does one thing after the other. It ends with its last handle.
 #[derive(Debug, Clone)]
-struct Lane {
+struct IoThread {
     jobs: mpsc::Sender<Job>,
     /// Is told how long each sync of a file took.
     timer: fn(Duration),
 }
 
-impl Lane {
+impl IoThread {
     fn start(name: &str) -> io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Job>();
         let work = move || queue.into_iter().for_each(|job| job());
@@ -64,8 +64,8 @@ pub struct OsDisk {
     folder: Arc<Path>,
     /// The folder itself, kept open: to make names durable needs no descriptor that may be lacking.
     names: Arc<File>,
-    log: Lane,
-    snapshots: Lane,
+    log: IoThread,
+    snapshots: IoThread,
 }
 
 impl OsDisk {
@@ -75,8 +75,8 @@ impl OsDisk {
     /// What the file system says.
     pub fn open(folder: impl Into<PathBuf>) -> io::Result<Self> {
         let (folder, names) = make(folder.into())?;
-        let log = Lane::start("store-log")?;
-        let snapshots = Lane::start("store-snapshot")?;
+        let log = IoThread::start("store-log")?;
+        let snapshots = IoThread::start("store-snapshot")?;
         Ok(Self { folder, names, log, snapshots })
     }
 
@@ -96,7 +96,7 @@ impl OsDisk {
         self
     }
 
-    fn lane(&self, name: &str) -> &Lane {
+    fn lane(&self, name: &str) -> &IoThread {
         if name.starts_with("snapshot") { &self.snapshots } else { &self.log }
     }
 }
@@ -183,11 +183,11 @@ impl Disk for OsDisk {
 #[derive(Debug)]
 struct OsFile {
     file: Arc<File>,
-    lane: Lane,
+    lane: IoThread,
 }
 
 impl OsFile {
-    fn shared(file: File, lane: Lane) -> Arc<dyn DiskFile> {
+    fn shared(file: File, lane: IoThread) -> Arc<dyn DiskFile> {
         Arc::new(Self { file: Arc::new(file), lane })
     }
 

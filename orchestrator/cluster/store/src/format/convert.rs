@@ -60,7 +60,7 @@ impl From<v1::Membership> for Membership {
 }
 
 impl v1::Guard {
-    /// Nothing for the one that version 1 does not know, which is in [`v2::Limited`].
+    /// Nothing for the one that version 1 does not know, which is in [`v2::SizeLimitedCommand`].
     fn of(guard: &Guard) -> Option<Self> {
         match guard {
             Guard::Absent(key) => Some(Self::Absent(key.clone())),
@@ -102,7 +102,7 @@ impl From<v1::Operation> for Operation {
 /// A command in the oldest version that can say it.
 pub(crate) enum WrittenCommand {
     First(v1::Command),
-    Limited(v2::Limited),
+    Limited(v2::SizeLimitedCommand),
 }
 
 impl From<&Command> for WrittenCommand {
@@ -114,7 +114,7 @@ impl From<&Command> for WrittenCommand {
         let command = v1::Command::without_limit(command);
         match limit {
             None => Self::First(command),
-            Some(bytes) => Self::Limited(v2::Limited { bytes, command }),
+            Some(bytes) => Self::Limited(v2::SizeLimitedCommand { bytes, command }),
         }
     }
 }
@@ -157,8 +157,8 @@ impl From<v1::Command> for Command {
     }
 }
 
-impl From<v2::Limited> for Command {
-    fn from(limited: v2::Limited) -> Self {
+impl From<v2::SizeLimitedCommand> for Command {
+    fn from(limited: v2::SizeLimitedCommand) -> Self {
         let mut command = Self::from(limited.command);
         if let Self::Transact { transaction, .. } = &mut command {
             transaction.guards.push(Guard::Bytes(limited.bytes));

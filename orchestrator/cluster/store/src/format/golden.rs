@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Frame, Frozen, to_vec, v1, v2};
+use super::{Frame, StableFormat, to_vec, v1, v2};
 
 fn path(name: &str) -> PathBuf {
     [env!("CARGO_MANIFEST_DIR"), "tests", "golden", &format!("{name}.hex")].iter().collect()
@@ -40,7 +40,7 @@ pub(crate) fn check_bytes(name: &str, bytes: &[u8]) {
     assert_eq!(golden, bytes, "{name} is written differently");
 }
 
-pub(crate) fn check<T: Frozen + PartialEq + Debug>(name: &str, value: &T) {
+pub(crate) fn check<T: StableFormat + PartialEq + Debug>(name: &str, value: &T) {
     let bytes = to_vec(value);
     check_bytes(name, &bytes);
     let frame = Frame::read(&bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -171,7 +171,7 @@ fn requests_of_version_1_decode() {
 
 #[test]
 fn transactions_with_a_limit_of_version_2_decode() {
-    let limited = || v2::Limited { bytes: 48 << 20, command: transact() };
+    let limited = || v2::SizeLimitedCommand { bytes: 48 << 20, command: transact() };
     let at = position(4, 41);
     check("entry-2-limited", &v2::Entry { durable: 1234, position: at, limited: limited() });
     let first = v2::Payload::First(v1::Payload::Command(transact()));

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Frozen, Kind};
+use super::{Kind, StableFormat};
 
 macro_rules! frozen {
     ($($name:ident => $kind:ident),+ $(,)?) => {
-        $(impl Frozen for $name {
+        $(impl StableFormat for $name {
             const KIND: Kind = Kind::$kind;
             const VERSION: u8 = 1;
         })+

@@ -3,26 +3,26 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Frozen, Kind, v1};
+use super::{Kind, StableFormat, v1};
 
-impl Frozen for Entry {
+impl StableFormat for Entry {
     const KIND: Kind = Kind::Entry;
     const VERSION: u8 = 2;
 }
 
-impl Frozen for AppendRequest {
+impl StableFormat for AppendRequest {
     const KIND: Kind = Kind::AppendRequest;
     const VERSION: u8 = 2;
 }
 
-impl Frozen for ForwardRequest {
+impl StableFormat for ForwardRequest {
     const KIND: Kind = Kind::ForwardRequest;
     const VERSION: u8 = 2;
 }
 
 /// The command is `Transact`; the limit comes behind its guards.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Limited {
+pub(crate) struct SizeLimitedCommand {
     pub(crate) bytes: u64,
     pub(crate) command: v1::Command,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Limited {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Payload {
     First(v1::Payload),
-    Limited(Limited),
+    Limited(SizeLimitedCommand),
 }
 
 /// As in version 1, `durable` comes first.
@@ -38,7 +38,7 @@ pub(crate) enum Payload {
 pub(crate) struct Entry {
     pub(crate) durable: u64,
     pub(crate) position: v1::Position,
-    pub(crate) limited: Limited,
+    pub(crate) limited: SizeLimitedCommand,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,5 +51,5 @@ pub(crate) struct AppendRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ForwardRequest {
-    pub(crate) limited: Limited,
+    pub(crate) limited: SizeLimitedCommand,
 }

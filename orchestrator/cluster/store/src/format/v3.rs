@@ -1,4 +1,4 @@
-//! The frozen shapes of version 3, for feature level 3: files that are encrypted ([`crate::keys`]). The rules of [`super::v1`] hold
+//! The frozen shapes of version 3, for feature level 3: files that are encrypted ([`crate::encryption`]). The rules of [`super::v1`] hold
 //! here too. None of them is ever on a wire.
 
 use std::fmt;
@@ -6,19 +6,19 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Frozen, Kind, v1, v2};
+use super::{Kind, StableFormat, v1, v2};
 
-impl Frozen for Entry {
+impl StableFormat for Entry {
     const KIND: Kind = Kind::Entry;
     const VERSION: u8 = 3;
 }
 
-impl Frozen for Keys {
+impl StableFormat for Keys {
     const KIND: Kind = Kind::Keys;
     const VERSION: u8 = 3;
 }
 
-impl Frozen for Encrypted {
+impl StableFormat for EncryptionHeader {
     const KIND: Kind = Kind::Encrypted;
     const VERSION: u8 = 3;
 }
@@ -37,7 +37,7 @@ pub(crate) type Content = (v1::Position, v2::Payload);
 
 /// The beginning of a file whose rest is encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Encrypted {
+pub(crate) struct EncryptionHeader {
     /// The number of the key.
     pub(crate) key: u64,
     /// Binds its pieces to this file.
@@ -48,12 +48,12 @@ pub(crate) struct Encrypted {
 pub(crate) struct Keys {
     pub(crate) sequence: u64,
     pub(crate) current: Key,
-    pub(crate) former: Former,
+    pub(crate) former: PreviousKey,
 }
 
 /// How files may be written that are older than the current key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Former {
+pub(crate) enum PreviousKey {
     /// There are none.
     Gone,
     Clear,

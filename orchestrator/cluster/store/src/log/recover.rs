@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Memory;
-use crate::bugs::{Bug, Bugs};
+use super::LogCache;
 use crate::consensus::{Entry, log_id, payload_from_v2};
 use crate::disk::{Disk, DiskFile};
+use crate::encryption::Keys;
 use crate::error::StoreError;
-use crate::format::{self, FormatError, Frame, Frozen, v1, v2, v3};
-use crate::keys::Keys;
+use crate::format::{self, FormatError, Frame, StableFormat, v1, v2, v3};
 use crate::member::MemberId;
+use crate::planted_bugs::{Bug, Bugs};
 use crate::state::Position;
 
 const MARK: &str = "damaged";
@@ -57,18 +57,18 @@ pub(crate) struct Tail {
 
 /// What the log's files hold.
 #[derive(Debug, Default)]
-pub(crate) struct Recovered {
-    pub(crate) memory: Memory,
+pub(crate) struct RecoveredLog {
+    pub(crate) memory: LogCache,
     pub(crate) segments: Vec<Segment>,
     pub(crate) tail: Option<Tail>,
     pub(crate) next_sequence: u64,
     /// Where records are missing that others may count on.
-    pub(crate) damage: Option<Damage>,
+    pub(crate) damage: Option<Corruption>,
 }
 
 /// A place where the log was cut although it had been acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Damage {
+pub(crate) struct Corruption {
     /// The first entry that is missing.
     pub(crate) from: u64,
     segment: u64,
@@ -81,10 +81,11 @@ pub(crate) async fn recover(
     keys: &Keys,
     member: MemberId,
     bugs: Bugs,
-) -> Result<Recovered, StoreError> {
+) -> Result<RecoveredLog, StoreError> {
     let names = disk.list().await.map_err(|error| StoreError::disk("listing the log", error))?;
     let sequences: Vec<u64> = names.iter().filter_map(|name| sequence_of(name)).collect();
-    let mut reader = Reader { keys, member, bugs, recovered: Recovered::default(), adrift: false };
+    let mut reader =
+        Reader { keys, member, bugs, recovered: RecoveredLog::default(), adrift: false };
     for (number, sequence) in sequences.iter().enumerate() {
         let later = &sequences[number + 1..];
         let gap = reader
@@ -99,7 +100,7 @@ pub(crate) async fn recover(
             continue;
         };
         if bad && (gap || is_damage(&bytes, offset, bugs) || any_record(disk, later).await?) {
-            reader.recovered.damage = Some(Damage {
+            reader.recovered.damage = Some(Corruption {
                 from: reader.next_index(),
                 segment: *sequence,
                 offset: offset as u64,
@@ -169,7 +170,7 @@ struct Reader<'a> {
     keys: &'a Keys,
     member: MemberId,
     bugs: Bugs,
-    recovered: Recovered,
+    recovered: RecoveredLog,
     /// The log was cut back into a file that is gone: of what is in front of it only the index is known. A snapshot covers all that such
     /// a file had, so the next position that is read serves instead.
     adrift: bool,
@@ -331,7 +332,7 @@ async fn blank(file: &Arc<dyn DiskFile>, from: usize, to: usize) -> io::Result<(
     file.write_synced(from as u64, Bytes::from(vec![0; to - from])).await
 }
 
-fn decode<T: Frozen>(frame: &Frame<'_>) -> Result<T, StoreError> {
+fn decode<T: StableFormat>(frame: &Frame<'_>) -> Result<T, StoreError> {
     frame.decode().map_err(|error| StoreError::Damaged { what: format!("the log: {error}") })
 }
 
@@ -359,7 +360,7 @@ pub(crate) async fn unmark(disk: &dyn Disk) -> Result<(), StoreError> {
 }
 
 /// Cuts a damaged log where the damage begins. The disk must have been marked.
-pub(crate) async fn cut(disk: &dyn Disk, recovered: &Recovered) -> Result<(), StoreError> {
+pub(crate) async fn cut(disk: &dyn Disk, recovered: &RecoveredLog) -> Result<(), StoreError> {
     let Some(damage) = recovered.damage else { return Ok(()) };
     let failed = |error| StoreError::disk("cutting the damaged log", error);
     let names = disk.list().await.map_err(failed)?;

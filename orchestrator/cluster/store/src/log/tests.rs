@@ -7,18 +7,18 @@ use openraft::async_runtime::Oneshot;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{AsyncRuntime, EntryPayload, RaftLogReader};
 
-use super::recover::{Recovered, recover};
+use super::recover::{RecoveredLog, recover};
 use super::vote::VoteFile;
 use super::writer::Writer;
 use super::{Job, Log};
 use crate::TokioRuntime;
-use crate::bugs::Bugs;
 use crate::consensus::{Entry, log_id, position};
 use crate::disk::Disk;
 use crate::disk::memory::MemoryDisk;
+use crate::encryption::Keys;
 use crate::error::StoreError;
-use crate::keys::Keys;
 use crate::member::MemberId;
+use crate::planted_bugs::Bugs;
 use crate::record::{Operation, Transaction, TransactionId};
 use crate::state::{Command, Position};
 
@@ -27,14 +27,14 @@ const SEGMENT_BYTES: u64 = 1024;
 
 type TestLog = Log<TokioRuntime>;
 
-async fn recovered(disk: &MemoryDisk) -> Result<Recovered, StoreError> {
+async fn recovered(disk: &MemoryDisk) -> Result<RecoveredLog, StoreError> {
     recover(disk, &*keys(disk).await, MEMBER, Bugs::NONE).await
 }
 
 /// The log of a disk that has a key is encrypted.
 async fn keys(disk: &MemoryDisk) -> Arc<Keys> {
     match disk.open("keys").await.unwrap() {
-        Some(_) => crate::keys::tests::keys(disk),
+        Some(_) => crate::encryption::tests::keys(disk),
         None => Arc::default(),
     }
 }
@@ -100,7 +100,7 @@ async fn written_on(disk: MemoryDisk) -> MemoryDisk {
     disk.after_power_cut()
 }
 
-fn positions(recovered: &Recovered) -> Vec<Position> {
+fn positions(recovered: &RecoveredLog) -> Vec<Position> {
     recovered.memory.entries.iter().map(|entry| position(&entry.log_id)).collect()
 }
 
@@ -135,7 +135,7 @@ async fn write_torn_at_any_byte_leaves_everything_before_it() {
 #[tokio::test]
 async fn encrypted_write_torn_at_any_byte_leaves_everything_before_it() {
     let disk = MemoryDisk::new();
-    crate::keys::tests::keys(&disk);
+    crate::encryption::tests::keys(&disk);
     let disk = written_on(disk).await;
     assert!(!disk.contents(FIRST).unwrap().windows(5).any(|window| window == b"value"));
     tear_at_any_byte(disk).await;

@@ -1,4 +1,4 @@
-//! The vote, in a file with two places ([`crate::places`]).
+//! The vote, in a file with two places ([`crate::two_slot_file`]).
 //!
 //! A vote that was given out must never be forgotten, nor a flipped bit turn it into an earlier one. Both places gone means that a vote
 //! was lost, and with it the right to be this member.
@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::bugs::{Bug, Bugs};
 use crate::consensus::{Vote, ballot};
 use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
 use crate::format::{self, v1};
 use crate::member::MemberId;
-use crate::places::{self, PLACE_BYTES};
+use crate::planted_bugs::{Bug, Bugs};
+use crate::two_slot_file::{self, PLACE_BYTES};
 
 const NAME: &str = "vote";
 
@@ -34,7 +34,8 @@ impl VoteFile {
         member: MemberId,
         bugs: Bugs,
     ) -> Result<(Self, Option<Vote>), StoreError> {
-        let (file, newest) = places::open(disk, NAME, |vote: &v1::Vote| vote.sequence).await?;
+        let (file, newest) =
+            two_slot_file::open(disk, NAME, |vote: &v1::Vote| vote.sequence).await?;
         if newest.as_ref().is_some_and(|vote| vote.member != member.0) {
             let what = "the disk belongs to another member".into();
             return Err(StoreError::Damaged { what });
@@ -65,7 +66,7 @@ impl VoteFile {
             self.file.write(0, bytes.clone()).await?;
             return self.file.write(PLACE_BYTES, bytes).await;
         }
-        places::save(&*self.file, bytes).await
+        two_slot_file::save(&*self.file, bytes).await
     }
 }
 
@@ -74,11 +75,11 @@ mod tests {
     use futures::executor::block_on;
 
     use super::VoteFile;
-    use crate::bugs::Bugs;
     use crate::consensus::{LeaderId, Vote};
     use crate::disk::memory::MemoryDisk;
     use crate::error::StoreError;
     use crate::member::MemberId;
+    use crate::planted_bugs::Bugs;
 
     fn vote(term: u64) -> Vote {
         Vote { leader_id: LeaderId { term, voted_for: MemberId(3) }, committed: false }

@@ -2,7 +2,7 @@
 //! write and one sync (group commit), in the order in which it came.
 //!
 //! What passes by itself ([`passes`]: a full disk, too many open files) stops the writer, not the
-//! member: it tells [`Room`](super::Room), so that callers are answered, and tries again until it
+//! member: it tells [`Room`](super::SpaceMonitor), so that callers are answered, and tries again until it
 //! is over. Nothing is acknowledged meanwhile, and all that was not synced is written again. Any
 //! other failure of the disk is final: after a failed sync nobody knows what is there, so nothing
 //! is acknowledged ever again.
@@ -22,14 +22,14 @@ use futures::{FutureExt, StreamExt};
 use openraft::AsyncRuntime;
 use openraft::storage::IOFlushed;
 
-use super::recover::{Recovered, Segment, Tail, segment_name};
+use super::recover::{RecoveredLog, Segment, Tail, segment_name};
 use super::{Job, Shared};
-use crate::bugs::{Bug, Bugs};
 use crate::consensus::{Entry, TypeConfig, entry_bytes, payload_to_v2, position};
 use crate::disk::{Disk, passes};
+use crate::encryption::Keys;
 use crate::format::{self, v1, v2, v3};
-use crate::keys::Keys;
 use crate::member::MemberId;
+use crate::planted_bugs::{Bug, Bugs};
 use crate::state::Position;
 
 /// Jobs are taken into one write up to about this many bytes, which bounds the write's buffer.
@@ -65,7 +65,7 @@ impl<R: AsyncRuntime> Writer<R> {
         member: MemberId,
         segment_bytes: u64,
         (shared, queue): (Arc<Shared>, mpsc::UnboundedReceiver<Job<R>>),
-        recovered: Recovered,
+        recovered: RecoveredLog,
         bugs: Bugs,
     ) -> Self {
         let last = shared.memory().last();
@@ -251,7 +251,7 @@ impl<R: AsyncRuntime> Writer<R> {
 
     /// Puts a record behind the others, in a new file if this one has no room for it. The record
     /// is made for what is durable in its file.
-    async fn put<T: format::Frozen>(&mut self, record: impl Fn(u64) -> T) -> io::Result<()> {
+    async fn put<T: format::StableFormat>(&mut self, record: impl Fn(u64) -> T) -> io::Result<()> {
         let start = self.buffer.len();
         format::write(&record(self.synced), &mut self.buffer);
         let end =

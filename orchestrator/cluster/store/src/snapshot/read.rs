@@ -8,7 +8,7 @@ use crate::error::StoreError;
 use crate::format::{FormatError, Frame, v1};
 use crate::member::{FeatureLevel, MemberId};
 use crate::record::{Outcome, Record, Revision, TransactionId};
-use crate::state::{Kept, Outcomes, State};
+use crate::state::{Outcomes, State, StoredOutcome};
 use crate::view::View;
 
 /// How much is read at once. A block that is larger is read whole.
@@ -109,7 +109,7 @@ impl Input<'_> {
         self.begin += length;
     }
 
-    async fn expect<T: crate::format::Frozen>(&mut self) -> Result<T, StoreError> {
+    async fn expect<T: crate::format::StableFormat>(&mut self) -> Result<T, StoreError> {
         let frame = self.peek().await?;
         let value = frame.decode().map_err(damaged)?;
         let length = frame.length;
@@ -150,8 +150,10 @@ impl Content {
     fn outcomes(&mut self, block: v1::SnapshotOutcomes) {
         for (index, id, outcome) in block.outcomes {
             let kept = match Outcome::from(outcome) {
-                Outcome::Committed { revision } => Kept::Committed(revision),
-                Outcome::Refused { guard, current } => Kept::Refused(Arc::new((guard, current))),
+                Outcome::Committed { revision } => StoredOutcome::Committed(revision),
+                Outcome::Refused { guard, current } => {
+                    StoredOutcome::Refused(Arc::new((guard, current)))
+                }
             };
             self.outcomes.restore(index, TransactionId(id), kept);
             self.outcome_count = self.outcome_count.saturating_add(1);

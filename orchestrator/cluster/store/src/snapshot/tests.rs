@@ -5,10 +5,10 @@ use std::sync::Arc;
 use futures::executor::block_on;
 
 use super::Snapshots;
-use crate::bugs::Bugs;
 use crate::disk::memory::MemoryDisk;
 use crate::error::StoreError;
 use crate::member::{FeatureLevel, Member, MemberId, Membership};
+use crate::planted_bugs::Bugs;
 use crate::record::{Guard, Operation, Revision, Transaction, TransactionId};
 use crate::state::{Command, Position, State};
 
@@ -156,7 +156,7 @@ fn snapshot_that_arrives_while_the_key_changes_gets_the_new_one_and_shares_what_
     let (state, sent, disk) = (state(100, 100), MemoryDisk::new(), MemoryDisk::new());
     block_on(open(&sent).unwrap().0.write(&state)).unwrap();
     let with_keys = |disk: &MemoryDisk| {
-        let files = (Arc::new(disk.clone()) as _, crate::keys::tests::keys(disk));
+        let files = (Arc::new(disk.clone()) as _, crate::encryption::tests::keys(disk));
         block_on(Snapshots::open(files, MEMBER, Bugs::NONE)).unwrap()
     };
     let (snapshots, _) = with_keys(&disk);

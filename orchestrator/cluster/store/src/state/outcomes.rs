@@ -20,19 +20,19 @@ const CAPACITY: usize = 8192;
 const REFUSED_BYTES: usize = 2 * 1024 * 1024;
 
 /// What is known of an id.
-pub(crate) enum Remembered {
+pub(crate) enum OutcomeLookup {
     Outcome(Outcome),
     Forgotten,
     New,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Kept {
+pub(crate) enum StoredOutcome {
     Committed(Revision),
     Refused(Arc<(usize, Option<Arc<Record>>)>),
 }
 
-impl Kept {
+impl StoredOutcome {
     fn bytes(&self) -> usize {
         match self {
             Self::Committed(_) => 0,
@@ -53,7 +53,7 @@ impl Kept {
 /// Recent outcomes by id, and their order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outcomes {
-    by_id: OrdMap<TransactionId, Kept>,
+    by_id: OrdMap<TransactionId, StoredOutcome>,
     order: Vector<(u64, TransactionId)>,
     refused_bytes: usize,
     /// Everything up to this log position may have been forgotten.
@@ -61,26 +61,26 @@ pub(crate) struct Outcomes {
 }
 
 impl Outcomes {
-    pub(crate) fn recall(&self, id: TransactionId, basis: u64) -> Remembered {
+    pub(crate) fn recall(&self, id: TransactionId, basis: u64) -> OutcomeLookup {
         match self.by_id.get(&id) {
-            Some(kept) => Remembered::Outcome(kept.outcome()),
-            None if basis < self.forgotten => Remembered::Forgotten,
-            None => Remembered::New,
+            Some(kept) => OutcomeLookup::Outcome(kept.outcome()),
+            None if basis < self.forgotten => OutcomeLookup::Forgotten,
+            None => OutcomeLookup::New,
         }
     }
 
     pub(crate) fn remember(&mut self, index: u64, id: TransactionId, outcome: &Outcome) {
         let kept = match outcome {
-            Outcome::Committed { revision } => Kept::Committed(*revision),
+            Outcome::Committed { revision } => StoredOutcome::Committed(*revision),
             Outcome::Refused { guard, current } => {
-                Kept::Refused(Arc::new((*guard, current.clone())))
+                StoredOutcome::Refused(Arc::new((*guard, current.clone())))
             }
         };
         self.restore(index, id, kept);
     }
 
     /// Adds one in the order of the log.
-    pub(crate) fn restore(&mut self, index: u64, id: TransactionId, kept: Kept) {
+    pub(crate) fn restore(&mut self, index: u64, id: TransactionId, kept: StoredOutcome) {
         self.refused_bytes += kept.bytes();
         self.by_id.insert(id, kept);
         self.order.push_back((index, id));
@@ -108,14 +108,14 @@ impl Outcomes {
     }
 
     /// All of them, oldest first.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, TransactionId, &Kept)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, TransactionId, &StoredOutcome)> {
         self.order.iter().filter_map(|(index, id)| Some((*index, *id, self.by_id.get(id)?)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{CAPACITY, Outcomes, Remembered};
+    use super::{CAPACITY, OutcomeLookup, Outcomes};
     use crate::record::{Outcome, Revision, TransactionId};
 
     fn filled(count: u64) -> Outcomes {
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn remembered_id_is_answered_with_its_first_outcome() {
         let outcomes = filled(3);
-        let Remembered::Outcome(outcome) = outcomes.recall(TransactionId(2), 0) else {
+        let OutcomeLookup::Outcome(outcome) = outcomes.recall(TransactionId(2), 0) else {
             panic!("the outcome is kept");
         };
         assert_eq!(outcome, Outcome::Committed { revision: Revision(2) });
@@ -140,10 +140,10 @@ mod tests {
     fn forgotten_id_is_refused_and_a_new_one_is_not() {
         let last = CAPACITY as u64 + 10;
         let outcomes = filled(last);
-        assert!(matches!(outcomes.recall(TransactionId(3), 2), Remembered::Forgotten));
-        assert!(matches!(outcomes.recall(TransactionId(10), 9), Remembered::Forgotten));
-        assert!(matches!(outcomes.recall(TransactionId(11), 0), Remembered::Outcome(_)));
-        assert!(matches!(outcomes.recall(TransactionId(u128::MAX), 10), Remembered::New));
-        assert!(matches!(outcomes.recall(TransactionId(u128::MAX), last), Remembered::New));
+        assert!(matches!(outcomes.recall(TransactionId(3), 2), OutcomeLookup::Forgotten));
+        assert!(matches!(outcomes.recall(TransactionId(10), 9), OutcomeLookup::Forgotten));
+        assert!(matches!(outcomes.recall(TransactionId(11), 0), OutcomeLookup::Outcome(_)));
+        assert!(matches!(outcomes.recall(TransactionId(u128::MAX), 10), OutcomeLookup::New));
+        assert!(matches!(outcomes.recall(TransactionId(u128::MAX), last), OutcomeLookup::New));
     }
 }

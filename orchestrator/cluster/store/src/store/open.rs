@@ -3,7 +3,7 @@
 //! What is read: the vote, the snapshot, the log; and whether they fit together. If something is
 //! missing that had been promised, then either other members can make up for it, and this one
 //! starts as damaged ([`super::repair`]), or nobody can, and it does not start. A survivor that was told to go on without the others
-//! does so here ([`super::refound`]), and one that may be such another has to ask first ([`super::inquire`]).
+//! does so here ([`super::force_new_cluster`]), and one that may be such another has to ask first ([`super::peer_probe`]).
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -11,22 +11,22 @@ use std::sync::{Arc, Mutex};
 use openraft::async_runtime::Instant as _;
 use openraft::{AsyncRuntime, Config as RaftConfig, EntryPayload, Raft, SnapshotPolicy};
 
-use super::maintain::maintain;
-use super::refound::{self, Remains};
+use super::election_order::stand_in_turn;
+use super::force_new_cluster::{self, SurvivingState};
+use super::maintenance::maintain;
 use super::repair::Repair;
-use super::succession::stand_in_turn;
-use super::ticking::tick_when_needed;
-use super::{Core, Store, inquire};
+use super::ticks::tick_when_needed;
+use super::{Core, Store, peer_probe};
 use crate::config::Config;
 use crate::consensus::network::Network;
 use crate::consensus::state_machine::StateMachine;
 use crate::consensus::{TypeConfig, membership, position};
 use crate::disk::Disk;
+use crate::encryption::Keys;
+use crate::epoch_fence::EpochFence;
 use crate::error::StoreError;
-use crate::fence::Fence;
-use crate::keys::Keys;
 use crate::log::Log;
-use crate::log::recover::{self, Recovered, recover};
+use crate::log::recover::{self, RecoveredLog, recover};
 use crate::log::vote::VoteFile;
 use crate::log::writer::Writer;
 use crate::member::{MemberId, Membership};
@@ -36,11 +36,11 @@ use crate::state::State;
 use crate::transport::Transport;
 
 /// What a disk holds, made to fit together.
-struct Loaded {
+struct LoadedState {
     vote: VoteFile,
     snapshots: Snapshots,
     state: Option<State>,
-    recovered: Recovered,
+    recovered: RecoveredLog,
     damaged: bool,
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn open<R: AsyncRuntime>(
         replica.install(state);
     }
     let mut members = last_membership(Some(&replica.state()), &loaded.recovered);
-    let Loaded { vote, snapshots, mut recovered, mut damaged, .. } = loaded;
+    let LoadedState { vote, snapshots, mut recovered, mut damaged, .. } = loaded;
     let memory = std::mem::take(&mut recovered.memory);
     let (mut log, queue) = Log::<R>::new(memory, vote);
     let shared = (log.shared.clone(), queue);
@@ -71,17 +71,17 @@ pub(super) async fn open<R: AsyncRuntime>(
     // A task that is not joined runs on.
     drop(R::spawn(writer.run()));
     let applied = replica.state().applied;
-    if let Some(term) = refound::ordered(&*disk).await? {
+    if let Some(term) = force_new_cluster::ordered(&*disk).await? {
         let known = members.unwrap_or_default();
-        let remains = Remains { disk: &*disk, log: &mut log, applied, members: &known };
-        members = Some(refound::found(remains, config.member, term).await?);
+        let remains = SurvivingState { disk: &*disk, log: &mut log, applied, members: &known };
+        members = Some(force_new_cluster::found(remains, config.member, term).await?);
         damaged = false;
     }
     let others = members.as_ref().map(|members| others(members, config.member));
     let others = others.unwrap_or_default();
     let last = log.last_term().max(applied.map(|applied| applied.term));
-    let fence = Arc::new(Fence::new(last, !others.is_empty(), config.bugs));
-    if inquire::is_superseded(&*disk).await? {
+    let fence = Arc::new(EpochFence::new(last, !others.is_empty(), config.bugs));
+    if peer_probe::is_superseded(&*disk).await? {
         fence.supersede();
     }
     let snapshots = Arc::new(snapshots);
@@ -119,14 +119,18 @@ pub(super) async fn open<R: AsyncRuntime>(
     drop(R::spawn(maintain(Arc::downgrade(&core), core.config.timings.maintenance)));
     drop(R::spawn(tick_when_needed(Arc::downgrade(&core))));
     drop(R::spawn(stand_in_turn(Arc::downgrade(&core))));
-    drop(R::spawn(inquire::remember(core.disk.clone(), core.fence.until_superseded())));
+    drop(R::spawn(peer_probe::remember(core.disk.clone(), core.fence.until_superseded())));
     if !others.is_empty() {
-        drop(R::spawn(inquire::inquire(Arc::downgrade(&core), others)));
+        drop(R::spawn(peer_probe::inquire(Arc::downgrade(&core), others)));
     }
     Ok(Store { core })
 }
 
-async fn give_first_key(config: &Config, keys: &Keys, loaded: &Loaded) -> Result<(), StoreError> {
+async fn give_first_key(
+    config: &Config,
+    keys: &Keys,
+    loaded: &LoadedState,
+) -> Result<(), StoreError> {
     let begins = config.encryption.and_then(|encryption| encryption.begins_seconds);
     let blank = loaded.state.is_none() && loaded.recovered.segments.is_empty() && !loaded.damaged;
     let Some(now_seconds) = begins.filter(|_| blank && keys.current().is_none()) else {
@@ -174,7 +178,7 @@ async fn load(
     config: &Config,
     disk: &Arc<dyn Disk>,
     keys: &Arc<Keys>,
-) -> Result<Loaded, StoreError> {
+) -> Result<LoadedState, StoreError> {
     let (member, bugs) = (config.member, config.bugs);
     let (vote_file, vote) = VoteFile::open(&**disk, member, bugs).await?;
     let files = || (disk.clone(), keys.clone());
@@ -231,12 +235,12 @@ async fn load(
     fit(&mut recovered, state.as_ref());
     recovered.memory.vote = vote;
     let damaged = already || damage.is_some();
-    Ok(Loaded { vote: vote_file, snapshots, state, recovered, damaged })
+    Ok(LoadedState { vote: vote_file, snapshots, state, recovered, damaged })
 }
 
 /// Drops what a snapshot, installed just before a power cut, has overruled; and never claims that
 /// something is committed which is not there.
-fn fit(recovered: &mut Recovered, state: Option<&State>) {
+fn fit(recovered: &mut RecoveredLog, state: Option<&State>) {
     let memory = &mut recovered.memory;
     if let Some(applied) = state.and_then(|state| state.applied)
         && memory.contradicts(applied)
@@ -247,7 +251,7 @@ fn fit(recovered: &mut Recovered, state: Option<&State>) {
 }
 
 /// The members, as far as the disk tells.
-fn last_membership(state: Option<&State>, recovered: &Recovered) -> Option<Membership> {
+fn last_membership(state: Option<&State>, recovered: &RecoveredLog) -> Option<Membership> {
     let entries = recovered.memory.entries.iter().rev();
     let in_log = entries.filter_map(|entry| match &entry.payload {
         EntryPayload::Membership(members) => Some((position(&entry.log_id), membership(members))),

@@ -12,26 +12,26 @@ use crate::consensus::{
     raft_membership, vote,
 };
 use crate::disk::passes;
+use crate::encryption::file::OpenedFile;
+use crate::epoch_fence::SenderEpoch;
 use crate::error::StoreError;
-use crate::fence::Sender;
 use crate::format::{FormatError, v1};
-use crate::keys::file::Opened;
 use crate::member::MemberId;
 use crate::snapshot::{self, Snapshot};
 use crate::state::{Command, Reply};
 use crate::transport::{Message, MessageKind};
 
 /// A snapshot on its way in. Which one it is says everything but its bytes.
-pub(super) struct Incoming {
+pub(super) struct IncomingSnapshot {
     from: MemberId,
     vote: v1::Ballot,
     applied: Option<v1::Position>,
     total: u64,
-    file: Opened,
+    file: OpenedFile,
     offset: u64,
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     fn is_of(&self, from: MemberId, part: &v1::SnapshotPart) -> bool {
         self.from == from
             && self.vote == part.vote
@@ -78,9 +78,9 @@ impl<R: AsyncRuntime> Core<R> {
     /// Refuses who is of another era, and tells who does not know of this one.
     fn of_this_era(&self, from: MemberId, vote: v1::Ballot) -> Result<(), v1::Reply> {
         match self.fence.judge(from, vote.term) {
-            Sender::Fellow => Ok(()),
-            Sender::Left => Err(v1::Reply::HigherVote(self.ballot())),
-            Sender::Ahead => Err(failed("the cluster has gone on without this member")),
+            SenderEpoch::Fellow => Ok(()),
+            SenderEpoch::Left => Err(v1::Reply::HigherVote(self.ballot())),
+            SenderEpoch::Ahead => Err(failed("the cluster has gone on without this member")),
         }
     }
 
@@ -274,10 +274,10 @@ impl<R: AsyncRuntime> Core<R> {
         &self,
         from: MemberId,
         part: &v1::SnapshotPart,
-    ) -> Result<Incoming, v1::Reply> {
+    ) -> Result<IncomingSnapshot, v1::Reply> {
         let file = self.snapshots.begin_incoming().await.map_err(|error| no_room(&error))?;
         let (vote, applied, total) = (part.vote, part.applied, part.total);
-        Ok(Incoming { from, vote, applied, total, file, offset: 0 })
+        Ok(IncomingSnapshot { from, vote, applied, total, file, offset: 0 })
     }
 
     async fn install(

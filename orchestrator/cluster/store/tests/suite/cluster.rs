@@ -10,9 +10,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use podium_store::disk::memory::MemoryDisk;
 use podium_store::{
-    Config, Disk, Electorate, Guard, LogLimits, Member, MemberChange, MemberId, Message, Operation,
-    Outcome, Revision, Role, Store, StoreError, StoreHandle, Timings, TokioRuntime, Transaction,
-    TransactionId, Transport, TransportError,
+    Config, Disk, Guard, LogLimits, Member, MemberChange, MemberId, MembershipAdmin, Message,
+    Operation, Outcome, Revision, Role, Store, StoreError, StoreHandle, Timings, TokioRuntime,
+    Transaction, TransactionId, Transport, TransportError,
 };
 
 pub(crate) type TokioStore = Store<TokioRuntime>;

@@ -6,13 +6,13 @@ use crate::cluster::{
 use futures::FutureExt as _;
 use podium_store::disk::memory::MemoryDisk;
 use podium_store::{
-    Alone, Config, Disk, LogLimits, MemberId, Revision, Role, StoreError, StoreHandle,
+    Config, Disk, LogLimits, MemberId, NoTransport, Revision, Role, StoreError, StoreHandle,
 };
 use std::sync::Arc;
 
 async fn open_alone(disk: &MemoryDisk, log: LogLimits) -> Result<TokioStore, StoreError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    TokioStore::open(Config { log, ..config(MemberId(1)) }, disk, Arc::new(Alone)).await
+    TokioStore::open(Config { log, ..config(MemberId(1)) }, disk, Arc::new(NoTransport)).await
 }
 
 /// The log's files that hold something, oldest first.
@@ -258,6 +258,7 @@ async fn disk_of_another_member_is_refused() {
     write(&store, "/a", "1").await;
     store.shutdown().await;
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    let refused = TokioStore::open(config(MemberId(2)), disk, Arc::new(Alone)).await.unwrap_err();
+    let refused =
+        TokioStore::open(config(MemberId(2)), disk, Arc::new(NoTransport)).await.unwrap_err();
     assert!(matches!(refused, StoreError::Damaged { .. }), "{refused}");
 }

@@ -2,9 +2,9 @@
 
 mod cluster;
 mod disks;
+mod encryption_at_rest;
 mod members;
 mod model;
 mod recovery;
-mod rest;
 mod stores;
 mod versions;

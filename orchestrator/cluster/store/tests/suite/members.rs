@@ -10,8 +10,8 @@ use crate::cluster::{
 };
 use podium_store::disk::memory::MemoryDisk;
 use podium_store::{
-    Alone, Config, Disk, Electorate, FeatureLevel, Guard, LogLimits, MemberChange, MemberId,
-    Outcome, Revision, Role, StoreError, StoreHandle,
+    Config, Disk, FeatureLevel, Guard, LogLimits, MemberChange, MemberId, MembershipAdmin,
+    NoTransport, Outcome, Revision, Role, StoreError, StoreHandle,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -261,7 +261,7 @@ async fn limit_of_bytes_is_left_out_while_a_member_does_not_know_it() {
     let first = FeatureLevel::FIRST;
     let older = Config { supports: first, offers: first, ..config(MemberId(1)) };
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
-    let store = TokioStore::open(older, disk, Arc::new(Alone)).await.unwrap();
+    let store = TokioStore::open(older, disk, Arc::new(NoTransport)).await.unwrap();
     store.initialise(vec![member(1)]).await.unwrap();
     let over = transaction(vec![Guard::Bytes(1)], vec![put("/a", "1")]);
     committed(store.submit(over).await.unwrap());

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use podium_store::disk::memory::MemoryDisk;
 use podium_store::{
-    Alone, Config, Disk, DiskFile, Electorate, LogLimits, MemberChange, MemberId, Revision, Role,
-    StoreError, StoreHandle, WatchError,
+    Config, Disk, DiskFile, LogLimits, MemberChange, MemberId, MembershipAdmin, NoTransport,
+    Revision, Role, StoreError, StoreHandle, WatchError,
 };
 
 use crate::cluster::{
@@ -180,7 +180,7 @@ async fn voter_whose_fellows_were_all_replaced_while_it_was_off_follows_the_othe
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_without_a_vote_founds_nothing() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
-    let blank = TokioStore::open(config(MemberId(1)), disk, Arc::new(Alone)).await.unwrap();
+    let blank = TokioStore::open(config(MemberId(1)), disk, Arc::new(NoTransport)).await.unwrap();
     let refused = blank.found_anew().await.unwrap_err();
     assert!(matches!(refused, StoreError::Membership { .. }), "{refused}");
     blank.initialise(vec![member(1)]).await.unwrap();
@@ -189,12 +189,12 @@ async fn member_without_a_vote_founds_nothing() {
 
 /// A disk that remembers what a power cut would have left before, in the middle of, and after everything that was done to it.
 #[derive(Debug, Clone)]
-struct Witness {
+struct RecordingDisk {
     disk: MemoryDisk,
     cuts: Arc<Mutex<Vec<MemoryDisk>>>,
 }
 
-impl Witness {
+impl RecordingDisk {
     fn new(disk: MemoryDisk) -> Self {
         Self { disk, cuts: Arc::default() }
     }
@@ -203,7 +203,7 @@ impl Witness {
         self.cuts.lock().unwrap().push(self.disk.after_power_cut());
     }
 
-    /// As [`Witness::look`], and the first half of what is being written is there too.
+    /// As [`RecordingDisk::look`], and the first half of what is being written is there too.
     fn look_torn(&self, name: &str, offset: u64, bytes: &Bytes) {
         let cut = self.disk.after_power_cut();
         let (offset, half) = (offset as usize, bytes.slice(..bytes.len() / 2));
@@ -220,11 +220,11 @@ impl Witness {
     }
 
     fn file(&self, name: &str, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(WitnessedFile { witness: self.clone(), name: name.to_owned(), file })
+        Arc::new(RecordingFile { witness: self.clone(), name: name.to_owned(), file })
     }
 }
 
-impl Disk for Witness {
+impl Disk for RecordingDisk {
     fn open(&self, name: &str) -> BoxFuture<'_, io::Result<Option<Arc<dyn DiskFile>>>> {
         let name = name.to_owned();
         Box::pin(async move { Ok(self.disk.open(&name).await?.map(|file| self.file(&name, file))) })
@@ -260,13 +260,13 @@ impl Disk for Witness {
 }
 
 #[derive(Debug)]
-struct WitnessedFile {
-    witness: Witness,
+struct RecordingFile {
+    witness: RecordingDisk,
     name: String,
     file: Arc<dyn DiskFile>,
 }
 
-impl DiskFile for WitnessedFile {
+impl DiskFile for RecordingFile {
     fn length(&self) -> BoxFuture<'_, io::Result<u64>> {
         self.file.length()
     }
@@ -301,7 +301,7 @@ impl DiskFile for WitnessedFile {
 async fn goes_on_alone(disk: &MemoryDisk, me: MemberId) -> bool {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let config = Config { log: small_log(), ..config(me) };
-    let store = TokioStore::open(config, disk, Arc::new(Alone)).await.unwrap();
+    let store = TokioStore::open(config, disk, Arc::new(NoTransport)).await.unwrap();
     let alone = match store.status().membership.members.len() {
         1 => true,
         3 => false,
@@ -321,10 +321,10 @@ async fn power_cut_while_the_store_is_founded_anew_leaves_the_old_one_or_the_new
     // What it has applied may not be on its disk yet.
     cluster.stores[&survivor].shutdown().await;
     cluster.power_off(survivor).await;
-    let witness = Witness::new(cluster.disks[&survivor].clone());
+    let witness = RecordingDisk::new(cluster.disks[&survivor].clone());
     let open = async || {
         let config = Config { log: small_log(), ..config(survivor) };
-        TokioStore::open(config, Arc::new(witness.clone()), Arc::new(Alone)).await.unwrap()
+        TokioStore::open(config, Arc::new(witness.clone()), Arc::new(NoTransport)).await.unwrap()
     };
     let store = open().await;
     witness.take();

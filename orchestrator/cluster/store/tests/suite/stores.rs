@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use podium_store::disk::memory::MemoryDisk;
 use podium_store::{
-    Alone, Config, Disk, FeatureLevel, Guard, MemberId, Operation, StoreHandle, Transaction,
+    Config, Disk, FeatureLevel, Guard, MemberId, NoTransport, Operation, StoreHandle, Transaction,
     TransactionId,
 };
 
@@ -30,7 +30,7 @@ fn folder() -> PathBuf {
 async fn open(disk: &MemoryDisk) -> TokioStore {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let config = Config { log: small_log(), ..config(MemberId(1)) };
-    TokioStore::open(config, disk, Arc::new(Alone)).await.unwrap()
+    TokioStore::open(config, disk, Arc::new(NoTransport)).await.unwrap()
 }
 
 /// What every store here holds.

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use podium_store::{Config, Electorate, FeatureLevel, Guard, MemberId, StoreError, StoreHandle};
+use podium_store::{
+    Config, FeatureLevel, Guard, MemberId, MembershipAdmin, StoreError, StoreHandle,
+};
 
 use crate::cluster::{
     Cluster, committed, config, eventually, put, small_log, text, transaction, write,
@@ -24,13 +26,13 @@ fn program(member: MemberId, version: usize) -> Config {
 }
 
 /// Three members, and what they must hold.
-struct Story {
+struct Scenario {
     cluster: Cluster,
     written: BTreeMap<String, String>,
     count: usize,
 }
 
-impl Story {
+impl Scenario {
     async fn begin() -> Self {
         let cluster = Cluster::start_as(3, small_log(), |id| program(id, 0)).await;
         Self { cluster, written: BTreeMap::new(), count: 0 }
@@ -87,7 +89,7 @@ impl Story {
 
 /// All become each of these versions in turn: forward, back by two, and forward again.
 async fn versions_take_turns(leader_first: bool) {
-    let mut story = Story::begin().await;
+    let mut story = Scenario::begin().await;
     story.write().await;
     let turns = [(1, FIRST), (2, FIRST), (3, SECOND), (2, SECOND), (1, SECOND), (3, SECOND)];
     for (version, level) in turns {

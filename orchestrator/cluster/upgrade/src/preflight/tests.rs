@@ -23,8 +23,8 @@ fn signed(seed: u8, sha256: [u8; 32]) -> OsImage {
 }
 
 /// 0.1.0, with a disk.
-fn machine() -> Facts {
-    Facts {
+fn machine() -> PreflightInputs {
+    PreflightInputs {
         name: "n1".to_owned(),
         running: OsImageId { version: "0.1.0".parse().expect("a version"), build: None },
         slots: SlotsStatus { partition: Some("/dev/vda1".into()), ..SlotsStatus::default() },
@@ -59,7 +59,7 @@ struct Upgrade {
     version: &'static str,
     manifest: Manifest,
     bytes: u64,
-    machine: Facts,
+    machine: PreflightInputs,
 }
 
 /// The checks that refuse it, and what they have found.
@@ -79,15 +79,15 @@ fn good() -> Upgrade {
 fn good_upgrade_passes_and_so_does_a_signed_one() {
     assert_eq!(refusals(&good()), []);
     let keys = vec![public(1), public(2)];
-    let machine = Facts { keys, ..machine() };
+    let machine = PreflightInputs { keys, ..machine() };
     assert_eq!(refusals(&Upgrade { image: signed(2, SHA256), machine, ..good() }), []);
 }
 
 /// The bad upgrades of an order and of an image's head. Those that only the whole image shows are in `receive/tests.rs`.
 #[test]
 fn bad_upgrades_are_refused_each_by_its_check() {
-    type Harm = fn(&mut Upgrade);
-    let cases: [(&str, &str, Harm); 17] = [
+    type Corruption = fn(&mut Upgrade);
+    let cases: [(&str, &str, Corruption); 17] = [
         ("firmware", "it was not started by UEFI", |it| {
             it.machine.slots.trouble = Some("it was not started by UEFI".to_owned());
         }),

@@ -8,8 +8,8 @@ use super::*;
 
 const ROOM: u64 = 4 << 20;
 
-fn machine() -> Facts {
-    Facts {
+fn machine() -> PreflightInputs {
+    PreflightInputs {
         name: "n1".to_owned(),
         running: OsImageId { version: "0.1.0".parse().expect("a version"), build: None },
         slots: SlotsStatus::default(),
@@ -34,12 +34,12 @@ async fn send(
     bytes: &[u8],
     digest: &str,
     end: Option<io::Error>,
-) -> Result<(OsVersion, Vec<u8>), NotTaken> {
+) -> Result<(OsVersion, Vec<u8>), ReceiveError> {
     let folder = tempfile::tempdir().expect("a folder");
     let pieces: Vec<_> = bytes.chunks(100_000).map(|it| Ok(Bytes::copy_from_slice(it))).collect();
     let body = stream::iter(pieces.into_iter().chain(end.map(Err))).boxed();
     let image = OsImage { digest: digest.to_owned(), ..OsImage::default() };
-    let expected = Expected { image: &image, version: Some("0.2.0"), bytes: None };
+    let expected = ExpectedImage { image: &image, version: Some("0.2.0"), bytes: None };
     let taken = receive(expected, body, &machine(), folder.path()).await;
     assert_eq!(fs::read_dir(folder.path()).expect("it").count(), 0, "nothing is left behind");
     let (version, mut file) = taken?;
@@ -48,9 +48,9 @@ async fn send(
     Ok((version, got))
 }
 
-fn check_of(taken: Result<(OsVersion, Vec<u8>), NotTaken>) -> String {
+fn check_of(taken: Result<(OsVersion, Vec<u8>), ReceiveError>) -> String {
     match taken {
-        Err(NotTaken::Refused(refusals)) => refusals[0].check.clone(),
+        Err(ReceiveError::Refused(refusals)) => refusals[0].check.clone(),
         other => panic!("it was not refused: {:?}", other.map(|(version, _)| version)),
     }
 }
@@ -81,5 +81,8 @@ async fn bad_image_is_refused_although_its_head_is_good() {
 async fn image_that_does_not_come_is_not_refused() {
     let image = good();
     let broken = send(&image[..300_000], "", Some(io::Error::other("cut off"))).await;
-    assert_eq!(broken.err(), Some(NotTaken::Broken("the image did not come: cut off".to_owned())));
+    assert_eq!(
+        broken.err(),
+        Some(ReceiveError::Broken("the image did not come: cut off".to_owned()))
+    );
 }

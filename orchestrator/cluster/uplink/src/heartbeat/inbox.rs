@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
-use podium_controllers::health::Beat;
+use podium_controllers::node_health::Heartbeat;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::withdrawal::Progress;
+use crate::endpoint_draining::DrainProgress;
 
 /// Beats are gathered for this long before the leader is woken for them: to wake it costs as much as ten beats, and a silence is
 /// more than a hundred times as long.
@@ -24,26 +24,29 @@ const GATHERING_FROM: u32 = 500;
 /// See the module.
 #[derive(Default)]
 pub(super) struct Inbox {
-    waiting: Mutex<BTreeMap<String, Beat>>,
+    waiting: Mutex<BTreeMap<String, Heartbeat>>,
     filled: Notify,
 }
 
 impl Inbox {
-    pub(super) fn put(&self, beat: Beat) {
+    pub(super) fn put(&self, beat: Heartbeat) {
         self.waiting().insert(beat.from.clone(), beat);
         self.filled.notify_one();
     }
 
     /// All that is put in. `progress` knows how many machines there are.
-    pub(super) fn empty(self: Arc<Self>, progress: Arc<Progress>) -> BoxStream<'static, Beat> {
-        let next = |(inbox, progress): (Arc<Self>, Arc<Progress>)| async move {
+    pub(super) fn empty(
+        self: Arc<Self>,
+        progress: Arc<DrainProgress>,
+    ) -> BoxStream<'static, Heartbeat> {
+        let next = |(inbox, progress): (Arc<Self>, Arc<DrainProgress>)| async move {
             let beats = inbox.take(progress.machines() >= GATHERING_FROM).await;
             Some((stream::iter(beats), (inbox, progress)))
         };
         stream::unfold((self, progress), next).flatten().boxed()
     }
 
-    async fn take(&self, gathers: bool) -> IntoValues<String, Beat> {
+    async fn take(&self, gathers: bool) -> IntoValues<String, Heartbeat> {
         loop {
             let beats = std::mem::take(&mut *self.waiting());
             if !beats.is_empty() {
@@ -56,7 +59,7 @@ impl Inbox {
         }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<String, Beat>> {
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<String, Heartbeat>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,16 +3,16 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{FutureExt as _, StreamExt as _};
-use podium_api::seams::SystemClock;
-use podium_store::{HistoryLimits, MemberId, Mirror, MirrorChange, Record, Revision};
+use podium_api::host_traits::SystemClock;
+use podium_store::{CacheChange, HistoryLimits, MemberId, Record, Revision, WatchCache};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
+use crate::endpoint_draining::withdrawn;
 use crate::golden::check;
-use crate::withdrawal::withdrawn;
 
 use super::*;
 
@@ -21,12 +21,12 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// Ways from one node to others.
 struct Pipes {
     from: String,
-    boards: BTreeMap<String, Arc<Board>>,
+    boards: BTreeMap<String, Arc<HeartbeatTable>>,
     /// Nothing passes any more, and nobody is told.
     cut: Arc<AtomicBool>,
 }
 
-impl Reach for Pipes {
+impl HeartbeatDialer for Pipes {
     fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
         Box::pin(async move {
             let board = Arc::clone(self.boards.get(&voter).ok_or("no such voter")?);
@@ -75,33 +75,33 @@ fn timings() -> Timings {
     Timings { beat: millis(20), silence: millis(300), alone: millis(900), ..Timings::default() }
 }
 
-fn progress(name: &str) -> Arc<Progress> {
-    Progress::new(name, watch::channel(Directory::new()).1)
+fn progress(name: &str) -> Arc<DrainProgress> {
+    DrainProgress::new(name, watch::channel(MachineDirectory::new()).1)
 }
 
-struct Room {
-    boards: BTreeMap<String, Arc<Board>>,
+struct Fixture {
+    boards: BTreeMap<String, Arc<HeartbeatTable>>,
     cuts: BTreeMap<String, Arc<AtomicBool>>,
     cut_off: BTreeMap<String, watch::Receiver<Option<String>>>,
 }
 
 /// `n1` and `n2` vote, `n3` does not.
-fn room() -> Room {
+fn room() -> Fixture {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
     let names = ["n1", "n2", "n3"];
     let board = |name: &&str| {
-        let board = Board::new(name, timings(), Arc::clone(&clock), progress(name));
+        let board = HeartbeatTable::new(name, timings(), Arc::clone(&clock), progress(name));
         ((*name).to_owned(), board)
     };
     let boards: BTreeMap<_, _> = names.iter().map(board).collect();
-    let mut room = Room { boards, cuts: BTreeMap::new(), cut_off: BTreeMap::new() };
+    let mut room = Fixture { boards, cuts: BTreeMap::new(), cut_off: BTreeMap::new() };
     for (name, board) in &room.boards {
         let cut = Arc::new(AtomicBool::new(false));
         let voters = BTreeSet::from(["n1".to_owned(), "n2".to_owned()]);
         let pipes =
             Pipes { from: name.clone(), boards: room.boards.clone(), cut: Arc::clone(&cut) };
         let (cut_off, told) = watch::channel(None);
-        let heart = Heart {
+        let heart = HeartbeatSender {
             board: Arc::clone(board),
             voters: watch::channel(voters).1,
             reach: Arc::new(pipes),
@@ -115,7 +115,10 @@ fn room() -> Room {
     room
 }
 
-async fn until(beats: &mut BoxStream<'static, Beat>, what: impl Fn(&Beat) -> bool) -> Beat {
+async fn until(
+    beats: &mut BoxStream<'static, Heartbeat>,
+    what: impl Fn(&Heartbeat) -> bool,
+) -> Heartbeat {
     let mut such = beats.filter(|beat| std::future::ready(what(beat)));
     timeout(DEADLINE, such.next()).await.expect("such a beat in time").expect("beats have no end")
 }
@@ -124,7 +127,7 @@ async fn until(beats: &mut BoxStream<'static, Beat>, what: impl Fn(&Beat) -> boo
 async fn voters_hear_all_nodes_and_whom_other_voters_hear() {
     let room = room();
     let mut beats = room.boards["n1"].told();
-    let hears = |beat: &Beat, of: &str| beat.hears.contains_key(of);
+    let hears = |beat: &Heartbeat, of: &str| beat.hears.contains_key(of);
     until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n1") && hears(beat, "n3")).await;
     let beat = until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n3")).await;
     assert!(beat.ready && beat.hears.values().all(|age| *age < DEADLINE));
@@ -168,20 +171,21 @@ async fn node_that_was_cut_off_says_so_and_is_heard_again_when_the_cut_is_mended
 #[tokio::test]
 async fn a_busy_leader_misses_no_node_and_hears_the_last_of_each() {
     const NODES: usize = 20_000;
-    let board = Board::new("n1", timings(), Arc::new(SystemClock::default()), progress("n1"));
+    let board =
+        HeartbeatTable::new("n1", timings(), Arc::new(SystemClock::default()), progress("n1"));
     let mut beats = board.told();
     for (ready, node) in [false, true].into_iter().flat_map(|it| (0..NODES).map(move |n| (it, n))) {
-        board.heard(Beat { from: format!("w{node}"), ready, hears: BTreeMap::new() });
+        board.heard(Heartbeat { from: format!("w{node}"), ready, hears: BTreeMap::new() });
     }
     let waiting = std::iter::from_fn(|| beats.next().now_or_never()?);
-    let (ready, not): (Vec<Beat>, Vec<Beat>) = waiting.partition(|beat| beat.ready);
+    let (ready, not): (Vec<Heartbeat>, Vec<Heartbeat>) = waiting.partition(|beat| beat.ready);
     assert_eq!((ready.len(), not.len()), (NODES, 0));
 }
 
 #[tokio::test]
 async fn stranger_that_says_nothing_known_is_not_heard() {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
-    let board = Board::new("n1", timings(), clock, progress("n1"));
+    let board = HeartbeatTable::new("n1", timings(), clock, progress("n1"));
     let (mut here, there) = tokio::io::duplex(64);
     frame::say(&mut here, &(99_u8, "x"), DEADLINE).await.expect("written");
     let ended = serve(there, "n2", true, &board).await;
@@ -208,7 +212,7 @@ fn slice(revision: u64, ending: bool) -> Record {
 #[tokio::test]
 async fn pod_that_ends_waits_until_the_last_node_has_taken_it_out() {
     let room = room();
-    let store = Mirror::new(MemberId(1), HistoryLimits::default());
+    let store = WatchCache::new(MemberId(1), HistoryLimits::default());
     let node = |name: &String| {
         let key = ObjectKey::new(resources::NODES, "", name.clone());
         record(&key, 4, &json!({"metadata": {"name": name}}))
@@ -236,7 +240,7 @@ async fn pod_that_ends_waits_until_the_last_node_has_taken_it_out() {
     });
     let programmed = |name: &str, revision| room.boards[name].progress.programmed(revision);
     room.boards.keys().for_each(|name| programmed(name, 5));
-    assert!(store.apply(Revision(7), vec![MirrorChange::Put(Arc::new(slice(7, true)))]));
+    assert!(store.apply(Revision(7), vec![CacheChange::Put(Arc::new(slice(7, true)))]));
     programmed("n1", 7);
     programmed("n3", 8);
     // What n3 says of its table comes before the last of these beats.
@@ -253,10 +257,13 @@ async fn pod_that_ends_waits_until_the_last_node_has_taken_it_out() {
 #[test]
 fn what_is_said_stays_as_it_is() {
     let hears = vec![("n2".to_owned(), 300)];
-    check(&Said::V1 { ready: true, hears }, b"\x00\x01\x01\x02n2\xac\x02");
-    check(&Said::Services(Standing { programmed: 300, waiting: 1 }), b"\x01\xac\x02\x01");
-    check(&Noted::V1, b"\x00");
-    check(&Noted::Services { everywhere: 300 }, b"\x01\xac\x02");
+    check(&HeartbeatMessage::V1 { ready: true, hears }, b"\x00\x01\x01\x02n2\xac\x02");
+    check(
+        &HeartbeatMessage::Services(DrainStatus { programmed: 300, waiting: 1 }),
+        b"\x01\xac\x02\x01",
+    );
+    check(&HeartbeatAck::V1, b"\x00");
+    check(&HeartbeatAck::Services { everywhere: 300 }, b"\x01\xac\x02");
 }
 
 #[test]
@@ -270,7 +277,7 @@ fn workers_of_a_large_cluster_beat_more_seldom_and_often_enough() {
 #[test]
 fn peer_beat_format_matches_its_fixtures() {
     podium_formats::Format::new("peer-beat", 1)
-        .postcard::<Said>("request")
-        .postcard::<Noted>("response")
+        .postcard::<HeartbeatMessage>("request")
+        .postcard::<HeartbeatAck>("response")
         .check();
 }

@@ -11,9 +11,9 @@ use podium_types::ObjectKey;
 use podium_types::Step;
 use serde_json::Value;
 
-use super::wire::{Answer, Ask, BUSY, FRAME_BYTES, PATIENCE};
+use super::wire::{BUSY, FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest};
 use super::{Dial, Session};
-use podium_api::client::{Client, Refusal};
+use podium_api::client::{ApiError, Client};
 
 /// Sessions that wait for the next call. A node's parts seldom call at the same time.
 const IDLE_MAX: usize = 4;
@@ -22,23 +22,23 @@ const IDLE_MAX: usize = 4;
 pub const NO_VOTER: &str = "NoVoter";
 
 /// See the module.
-pub struct Remote {
+pub struct RemoteClient {
     dial: Arc<dyn Dial>,
     idle: Mutex<Vec<Box<dyn Session>>>,
     /// Each call that stands in this line holds it.
     line: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Remote {
+impl RemoteClient {
     /// Calls whichever voter `dial` finds.
     pub fn new(dial: Arc<dyn Dial>) -> Self {
         Self { dial, idle: Mutex::default(), line: Arc::default() }
     }
 
-    async fn ask(&self, ask: &Ask) -> Result<Answer, Refusal> {
+    async fn ask(&self, ask: &WorkerRequest) -> Result<VoterResponse, ApiError> {
         if Arc::strong_count(&self.line) == 1 {
             match self.ask_now(ask).await? {
-                Answer::Refused { message, .. } if message == BUSY => {}
+                VoterResponse::Refused { message, .. } if message == BUSY => {}
                 answer => return Ok(answer),
             }
         }
@@ -48,7 +48,7 @@ impl Remote {
 
     /// A call may have been made although its answer was lost; what nodes call carries a revision or a uid, so that
     /// making it again is refused or changes nothing.
-    async fn ask_now(&self, ask: &Ask) -> Result<Answer, Refusal> {
+    async fn ask_now(&self, ask: &WorkerRequest) -> Result<VoterResponse, ApiError> {
         while let Some(mut session) = self.pop() {
             // The voter may have gone while the session was idle: then another is opened.
             if let Ok(answer) = converse(&mut session, ask).await {
@@ -74,65 +74,72 @@ impl Remote {
     }
 }
 
-async fn converse(session: &mut Box<dyn Session>, ask: &Ask) -> Result<Answer, FrameError> {
+async fn converse(
+    session: &mut Box<dyn Session>,
+    ask: &WorkerRequest,
+) -> Result<VoterResponse, FrameError> {
     frame::say(session, ask, PATIENCE).await?;
     frame::hear(session, FRAME_BYTES, PATIENCE).await
 }
 
-fn unavailable(reason: impl std::fmt::Display) -> Refusal {
+fn unavailable(reason: impl std::fmt::Display) -> ApiError {
     let message = format!("no voter answers: {reason}");
-    Refusal { code: 503, reason: NO_VOTER.to_owned(), message }
+    ApiError { code: 503, reason: NO_VOTER.to_owned(), message }
 }
 
-fn unexpected() -> Refusal {
+fn unexpected() -> ApiError {
     let message = "the voter gave an answer to something else".to_owned();
-    Refusal { code: 500, reason: "InternalError".to_owned(), message }
+    ApiError { code: 500, reason: "InternalError".to_owned(), message }
 }
 
 /// The object that a voter has answered with.
-fn object_of(answer: Answer) -> Result<Option<Value>, Refusal> {
+fn object_of(answer: VoterResponse) -> Result<Option<Value>, ApiError> {
     match answer {
-        Answer::Object(None) => Ok(None),
-        Answer::Object(Some(json)) => {
+        VoterResponse::Object(None) => Ok(None),
+        VoterResponse::Object(Some(json)) => {
             serde_json::from_slice(&json).map(Some).map_err(|_| unexpected())
         }
-        Answer::Refused { code, reason, message } => Err(Refusal { code, reason, message }),
-        Answer::Done { .. } | Answer::Certified(_) | Answer::Members(_) | Answer::Names(_) => {
-            Err(unexpected())
-        }
+        VoterResponse::Refused { code, reason, message } => Err(ApiError { code, reason, message }),
+        VoterResponse::Done { .. }
+        | VoterResponse::Certified(_)
+        | VoterResponse::Members(_)
+        | VoterResponse::Names(_) => Err(unexpected()),
     }
 }
 
-impl Client for Remote {
-    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, Refusal>> {
-        Box::pin(async move { object_of(self.ask(&Ask::Get { key: key.into() }).await?) })
+impl Client for RemoteClient {
+    fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, ApiError>> {
+        Box::pin(async move { object_of(self.ask(&WorkerRequest::Get { key: key.into() }).await?) })
     }
 
     fn token<'a>(
         &'a self,
         account: &'a ObjectKey,
         request: Value,
-    ) -> BoxFuture<'a, Result<Value, Refusal>> {
+    ) -> BoxFuture<'a, Result<Value, ApiError>> {
         Box::pin(async move {
             let request = request.to_string().into_bytes();
-            let answer = self.ask(&Ask::Token { account: account.into(), request }).await?;
+            let answer =
+                self.ask(&WorkerRequest::Token { account: account.into(), request }).await?;
             object_of(answer)?.ok_or_else(unexpected)
         })
     }
 
-    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, Refusal>> {
+    fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>> {
         Box::pin(async move {
-            let Some(ask) = Ask::call(step) else {
+            let Some(ask) = WorkerRequest::call(step) else {
                 let message = "nodes do not make this call".to_owned();
-                return Err(Refusal { code: 400, reason: "BadRequest".to_owned(), message });
+                return Err(ApiError { code: 400, reason: "BadRequest".to_owned(), message });
             };
             match self.ask(&ask).await? {
-                Answer::Done { revision } => Ok(revision),
-                Answer::Refused { code, reason, message } => Err(Refusal { code, reason, message }),
-                Answer::Object(_)
-                | Answer::Certified(_)
-                | Answer::Members(_)
-                | Answer::Names(_) => Err(unexpected()),
+                VoterResponse::Done { revision } => Ok(revision),
+                VoterResponse::Refused { code, reason, message } => {
+                    Err(ApiError { code, reason, message })
+                }
+                VoterResponse::Object(_)
+                | VoterResponse::Certified(_)
+                | VoterResponse::Members(_)
+                | VoterResponse::Names(_) => Err(unexpected()),
             }
         })
     }
@@ -141,8 +148,9 @@ impl Client for Remote {
         Box::pin(async move {
             // On a session of its own, which a voter of the version before ends.
             let Ok(mut session) = self.dial.dial().await else { return Vec::new() };
-            match converse(&mut session, &Ask::Lenders { image: image.to_owned() }).await {
-                Ok(Answer::Names(names)) => names,
+            match converse(&mut session, &WorkerRequest::Lenders { image: image.to_owned() }).await
+            {
+                Ok(VoterResponse::Names(names)) => names,
                 Ok(_) | Err(_) => Vec::new(),
             }
         })

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures::future::BoxFuture;
 
 use super::{Dial, Session};
-use crate::trunk::Purpose;
+use crate::mux::SessionKind;
+use crate::transport::VoterTransport;
 use crate::voters::Voters;
-use crate::way::Way;
 
 /// One voter after the other.
 pub struct AnyVoter {
     /// To each of them.
-    pub way: Arc<dyn Way>,
+    pub way: Arc<dyn VoterTransport>,
     /// Who votes now.
     pub voters: Voters,
     /// Whose turn it is.
@@ -27,7 +27,7 @@ impl Dial for AnyVoter {
             let start = self.turn.fetch_add(1, Ordering::Relaxed) % keys.len().max(1);
             let mut last = "no voter is known".to_owned();
             for key in keys.iter().cycle().skip(start).take(keys.len()) {
-                match self.way.open(key, Purpose::Calls).await {
+                match self.way.open(key, SessionKind::Calls).await {
                     Ok(session) => return Ok(session),
                     Err(reason) => last = reason,
                 }

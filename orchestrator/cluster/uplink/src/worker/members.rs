@@ -4,7 +4,7 @@ use podium_bootstrap::MemberList;
 use podium_peer::frame::{self, FrameError};
 
 use super::Session;
-use super::wire::{Answer, Ask, FRAME_BYTES, PATIENCE};
+use super::wire::{FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest};
 
 /// Why it is not known.
 #[derive(Debug, thiserror::Error)]
@@ -19,13 +19,13 @@ pub enum NoMembers {
 
 /// The members as this voter has them; it may be behind others.
 pub async fn members(session: &mut impl Session) -> Result<MemberList, NoMembers> {
-    frame::say(session, &Ask::Members, PATIENCE).await?;
+    frame::say(session, &WorkerRequest::Members, PATIENCE).await?;
     match frame::hear(session, FRAME_BYTES, PATIENCE).await? {
-        Answer::Members(list) => Ok(list),
-        Answer::Object(_)
-        | Answer::Done { .. }
-        | Answer::Refused { .. }
-        | Answer::Certified(_)
-        | Answer::Names(_) => Err(NoMembers::Unexpected),
+        VoterResponse::Members(list) => Ok(list),
+        VoterResponse::Object(_)
+        | VoterResponse::Done { .. }
+        | VoterResponse::Refused { .. }
+        | VoterResponse::Certified(_)
+        | VoterResponse::Names(_) => Err(NoMembers::Unexpected),
     }
 }

@@ -1,26 +1,26 @@
-//! The voter's side: a node's calls; its share of the state is [`super::tell`]'s.
+//! The voter's side: a node's calls; its share of the state is [`super::watch_server`]'s.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use podium_api::node_watch::{self, FeedError, NodeDetail, NodeWatches};
 use podium_api::panics::COMPONENT;
 use podium_api::pipeline::{Input, ReadOptions};
-use podium_api::share::{self, Detail, FeedError, Feeds};
 use podium_api::{Pipeline, Status, User};
 use podium_bootstrap::MemberList;
 use podium_peer::frame::{self, FrameError};
 use podium_store::StoreError;
 use podium_types::ObjectKey;
-use podium_types::containment::contain_future;
+use podium_types::panic_containment::contain_future;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::tell::tell;
-use super::turns::Turns;
-use super::wire::{Answer, Ask, BUSY, FRAME_BYTES, PATIENCE, known_part};
-use podium_api::calls;
+use super::concurrency::ConcurrencyLimit;
+use super::watch_server::tell;
+use super::wire::{BUSY, FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest, known_part};
+use podium_api::step_executor;
 
 /// Calls of nodes that are under way at once: two commits of the store, so that users' writes wait for no more than that.
 const CALLS: usize = 128;
@@ -62,9 +62,9 @@ pub struct NodeService {
     /// Says to the API's servers who they are.
     pub authority: Arc<dyn NodeCertifier>,
     /// Those that follow.
-    pub feeds: Feeds,
-    calls: Turns,
-    pub(super) tellings: Turns,
+    pub feeds: NodeWatches,
+    calls: ConcurrencyLimit,
+    pub(super) tellings: ConcurrencyLimit,
 }
 
 impl NodeService {
@@ -75,16 +75,16 @@ impl NodeService {
         members: watch::Receiver<MemberList>,
         authority: Arc<dyn NodeCertifier>,
     ) -> Self {
-        let feeds = Feeds::new(&pipeline);
+        let feeds = NodeWatches::new(&pipeline);
         tokio::spawn(feeds.clone().run(tokio::time::sleep));
-        let (calls, tellings) = (Turns::new(CALLS), Turns::new(TELLINGS));
+        let (calls, tellings) = (ConcurrencyLimit::new(CALLS), ConcurrencyLimit::new(TELLINGS));
         Self { pipeline, members, authority, feeds, calls, tellings }
     }
 }
 
 /// A node whose key has been checked.
 #[derive(Clone, Debug)]
-pub struct Visitor {
+pub struct AuthenticatedNode {
     /// Its name.
     pub node: String,
     /// The public key.
@@ -94,19 +94,23 @@ pub struct Visitor {
 }
 
 /// Serves to its end a session of a node that is a connection of its own, as all are of workers of the version before.
-pub async fn serve<S>(stream: S, desk: &NodeService, visitor: &Visitor) -> Result<(), ServeError>
+pub async fn serve<S>(
+    stream: S,
+    desk: &NodeService,
+    visitor: &AuthenticatedNode,
+) -> Result<(), ServeError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    serve_in(Detail::Whole, stream, desk, visitor).await
+    serve_in(NodeDetail::Whole, stream, desk, visitor).await
 }
 
 /// Serves one session of a node to its end.
 pub(crate) async fn serve_in(
-    detail: Detail,
+    detail: NodeDetail,
     mut stream: impl AsyncRead + AsyncWrite + Unpin + Send,
     desk: &NodeService,
-    visitor: &Visitor,
+    visitor: &AuthenticatedNode,
 ) -> Result<(), ServeError> {
     loop {
         // No time limit: a node keeps sessions for its next call.
@@ -116,8 +120,10 @@ pub(crate) async fn serve_in(
         };
         // The work is in boxes: tens of thousands of sessions are idle.
         let answer = match ask {
-            Ask::Follow => return Box::pin(tell(stream, desk, &visitor.node, detail)).await,
-            Ask::Members => Answer::Members(desk.members.borrow().clone()),
+            WorkerRequest::Follow => {
+                return Box::pin(tell(stream, desk, &visitor.node, detail)).await;
+            }
+            WorkerRequest::Members => VoterResponse::Members(desk.members.borrow().clone()),
             ask => contain_future(COMPONENT, Box::pin(answer_in_turn(ask, desk, visitor)))
                 .await
                 .unwrap_or_else(|panic| refused(Status::panicked(&panic))),
@@ -126,10 +132,14 @@ pub(crate) async fn serve_in(
     }
 }
 
-async fn answer_in_turn(ask: Ask, desk: &NodeService, visitor: &Visitor) -> Answer {
+async fn answer_in_turn(
+    ask: WorkerRequest,
+    desk: &NodeService,
+    visitor: &AuthenticatedNode,
+) -> VoterResponse {
     match timeout(CALL_WAIT, desk.calls.next()).await {
         Ok(turn) => turn.spend(Box::pin(answer(ask, desk, visitor))).await,
-        Err(_) => Answer::Refused {
+        Err(_) => VoterResponse::Refused {
             code: 429,
             reason: "TooManyRequests".to_owned(),
             message: BUSY.to_owned(),
@@ -137,29 +147,35 @@ async fn answer_in_turn(ask: Ask, desk: &NodeService, visitor: &Visitor) -> Answ
     }
 }
 
-async fn answer(ask: Ask, desk: &NodeService, visitor: &Visitor) -> Answer {
+async fn answer(
+    ask: WorkerRequest,
+    desk: &NodeService,
+    visitor: &AuthenticatedNode,
+) -> VoterResponse {
     let (pipeline, user) = (&desk.pipeline, User::node(&visitor.node, visitor.address));
     match ask {
-        Ask::Get { key } => get(pipeline, &user, &key.into()).await,
-        Ask::Certify { request } => certify(&*desk.authority, visitor, &request),
-        Ask::Token { account, request } => {
+        WorkerRequest::Get { key } => get(pipeline, &user, &key.into()).await,
+        WorkerRequest::Certify { request } => certify(&*desk.authority, visitor, &request),
+        WorkerRequest::Token { account, request } => {
             give_token(pipeline, &user, &account.into(), &request).await
         }
-        Ask::Lenders { image } => {
-            Answer::Names(share::lenders(&pipeline.store().local(), &visitor.node, &image))
-        }
+        WorkerRequest::Lenders { image } => VoterResponse::Names(node_watch::lenders(
+            &pipeline.store().local(),
+            &visitor.node,
+            &image,
+        )),
         call => make(pipeline, &user, call).await,
     }
 }
 
-async fn get(pipeline: &Pipeline, user: &User, key: &ObjectKey) -> Answer {
+async fn get(pipeline: &Pipeline, user: &User, key: &ObjectKey) -> VoterResponse {
     let target = match pipeline.target(key) {
         Ok(target) => target,
         Err(status) => return refused(status),
     };
     match pipeline.get(user, &target, &ReadOptions::default()).await {
-        Ok(served) => Answer::Object(Some(served.brief_json())),
-        Err(status) if status.reason == "NotFound" => Answer::Object(None),
+        Ok(served) => VoterResponse::Object(Some(served.brief_json())),
+        Err(status) if status.reason == "NotFound" => VoterResponse::Object(None),
         Err(status) => refused(status),
     }
 }
@@ -169,49 +185,53 @@ async fn give_token(
     user: &User,
     account: &ObjectKey,
     request: &[u8],
-) -> Answer {
+) -> VoterResponse {
     let request = match serde_json::from_slice(request) {
         Ok(request) => request,
         Err(error) => return refused(Status::bad_request(format!("no TokenRequest: {error}"))),
     };
-    match calls::token(pipeline, user, account, request).await {
-        Ok(answer) => Answer::Object(Some(answer.to_string().into())),
+    match step_executor::token(pipeline, user, account, request).await {
+        Ok(answer) => VoterResponse::Object(Some(answer.to_string().into())),
         Err(status) => refused(status),
     }
 }
 
-fn certify(authority: &dyn NodeCertifier, visitor: &Visitor, request: &[u8]) -> Answer {
-    let Visitor { node, key, .. } = visitor;
+fn certify(
+    authority: &dyn NodeCertifier,
+    visitor: &AuthenticatedNode,
+    request: &[u8],
+) -> VoterResponse {
+    let AuthenticatedNode { node, key, .. } = visitor;
     match authority.certify_node(node, key, request) {
         Ok(certificate) => {
             tracing::info!(%node, "a node has a new certificate");
-            Answer::Certified(certificate)
+            VoterResponse::Certified(certificate)
         }
         Err(reason) => refused(Status::bad_request(reason)),
     }
 }
 
-async fn make(pipeline: &Pipeline, user: &User, call: Ask) -> Answer {
+async fn make(pipeline: &Pipeline, user: &User, call: WorkerRequest) -> VoterResponse {
     match revision_of(pipeline, user, call).await {
-        Ok(revision) => Answer::Done { revision },
+        Ok(revision) => VoterResponse::Done { revision },
         Err(status) => refused(status),
     }
 }
 
-async fn revision_of(pipeline: &Pipeline, user: &User, call: Ask) -> Result<u64, Status> {
+async fn revision_of(pipeline: &Pipeline, user: &User, call: WorkerRequest) -> Result<u64, Status> {
     match call {
         // Most calls are statuses of pods. As bytes they are read once, by their schema; as a step, twice, and copied.
-        Ask::Update { key, subresource, object } => {
+        WorkerRequest::Update { key, subresource, object } => {
             let part = known_part(subresource).map_err(Status::bad_request)?;
-            calls::update(pipeline, user, &key.into(), part, Input::Json(object)).await
+            step_executor::update(pipeline, user, &key.into(), part, Input::Json(object)).await
         }
         call => {
             let step = call.step().map_err(Status::bad_request)?;
-            calls::make(pipeline, user, step).await
+            step_executor::make(pipeline, user, step).await
         }
     }
 }
 
-fn refused(status: Status) -> Answer {
-    podium_api::client::Refusal::from(status).into()
+fn refused(status: Status) -> VoterResponse {
+    podium_api::client::ApiError::from(status).into()
 }

@@ -1,7 +1,7 @@
 //! What is said on a `podium-node/1` session.
 //!
-//! Postcard in frames. A session is either one [`Ask::Follow`], answered by [`News`] for ever, or calls and other questions, one after
-//! the other, each with its [`Answer`]. Objects are JSON.
+//! Postcard in frames. A session is either one [`WorkerRequest::Follow`], answered by [`WatchMessage`] for ever, or calls and other questions, one after
+//! the other, each with its [`VoterResponse`]. Objects are JSON.
 
 #![allow(
     missing_docs,
@@ -11,15 +11,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-pub(super) use podium_api::share::PATIENCE;
+pub(super) use podium_api::node_watch::PATIENCE;
 use podium_bootstrap::MemberList;
-use podium_store::{MirrorChange, MirrorNews, Record, Revision};
+use podium_store::{CacheChange, CacheUpdate, Record, Revision};
 use podium_types::{GroupResource, ObjectKey};
 use podium_types::{Propagation, Step};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use podium_api::client::Refusal;
+use podium_api::client::ApiError;
 
 /// The largest value of the store (1.5 MiB) and what belongs to it; a share comes in parts of this size at most.
 pub const FRAME_BYTES: usize = 4 * 1024 * 1024;
@@ -29,7 +29,7 @@ pub(super) const BUSY: &str = "this voter is busy with earlier calls of nodes";
 
 /// From the node. The order of variants and fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
+pub enum WorkerRequest {
     /// Send the node's share, and what becomes of it.
     Follow,
     Get {
@@ -84,7 +84,7 @@ pub struct Key {
 
 /// To a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(super) enum VoterResponse {
     Object(Option<Bytes>),
     Done {
         revision: u64,
@@ -100,9 +100,9 @@ pub(super) enum Answer {
     Names(Vec<String>),
 }
 
-/// To [`Ask::Follow`]: parts of the share, then that it is whole, then changes; and who belongs to the store.
+/// To [`WorkerRequest::Follow`]: parts of the share, then that it is whole, then changes; and who belongs to the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum News {
+pub enum WatchMessage {
     Part(Vec<Put>),
     Whole {
         revision: u64,
@@ -114,7 +114,7 @@ pub enum News {
     },
     /// Said first, and whenever it changes.
     Members(MemberList),
-    /// Changes that count with the next [`News::Whole`] or [`News::Changes`], and come before its own. This and what follows is said
+    /// Changes that count with the next [`WatchMessage::Whole`] or [`WatchMessage::Changes`], and come before its own. This and what follows is said
     /// only on a trunk.
     More(Vec<Change>),
     /// The same in postcard, deflated.
@@ -140,12 +140,12 @@ pub enum Change {
     Delete(Arc<str>),
 }
 
-impl From<MirrorNews> for News {
-    fn from(news: MirrorNews) -> Self {
+impl From<CacheUpdate> for WatchMessage {
+    fn from(news: CacheUpdate) -> Self {
         match news {
-            MirrorNews::Part(records) => Self::Part(records.iter().map(Put::from).collect()),
-            MirrorNews::Whole(revision) => Self::Whole { revision: revision.0 },
-            MirrorNews::Changes { revision, changes } => {
+            CacheUpdate::Part(records) => Self::Part(records.iter().map(Put::from).collect()),
+            CacheUpdate::Whole(revision) => Self::Whole { revision: revision.0 },
+            CacheUpdate::Changes { revision, changes } => {
                 let changes = changes.iter().map(Change::from).collect();
                 Self::Changes { revision: revision.0, changes }
             }
@@ -205,16 +205,16 @@ impl From<Put> for Record {
     }
 }
 
-impl From<&MirrorChange> for Change {
-    fn from(change: &MirrorChange) -> Self {
+impl From<&CacheChange> for Change {
+    fn from(change: &CacheChange) -> Self {
         match change {
-            MirrorChange::Put(record) => Self::Put((&**record).into()),
-            MirrorChange::Delete(key) => Self::Delete(Arc::clone(key)),
+            CacheChange::Put(record) => Self::Put((&**record).into()),
+            CacheChange::Delete(key) => Self::Delete(Arc::clone(key)),
         }
     }
 }
 
-impl From<Change> for MirrorChange {
+impl From<Change> for CacheChange {
     fn from(change: Change) -> Self {
         match change {
             Change::Put(put) => Self::Put(Arc::new(put.into())),
@@ -223,14 +223,14 @@ impl From<Change> for MirrorChange {
     }
 }
 
-impl From<Refusal> for Answer {
-    fn from(refusal: Refusal) -> Self {
-        let Refusal { code, reason, message } = refusal;
+impl From<ApiError> for VoterResponse {
+    fn from(refusal: ApiError) -> Self {
+        let ApiError { code, reason, message } = refusal;
         Self::Refused { code, reason, message }
     }
 }
 
-impl Ask {
+impl WorkerRequest {
     /// The call; `None` for a step that nodes do not make.
     #[must_use]
     pub fn call(step: Step) -> Option<Self> {

@@ -3,13 +3,13 @@
 use podium_types::k8s::api::autoscaling::v2::{
     CrossVersionObjectReference, HorizontalPodAutoscaler,
 };
-use podium_types::kinds::autoscaling::inquiry::{Named, Scale};
+use podium_types::kinds::autoscaling::metric_query::{ObjectRef, Scale};
 use podium_types::{LabelSelector, ObjectKey, Step, kinds};
 use serde_json::json;
 
+use crate::cache::Cache;
 use crate::object::Object;
 use crate::pod::Pod;
-use crate::world::World;
 
 /// See the module.
 pub(super) struct Workload<'a> {
@@ -22,7 +22,7 @@ pub(super) struct Workload<'a> {
 impl<'a> Workload<'a> {
     /// The one that an autoscaler names, if it is there and has replicas.
     pub(super) fn of(
-        world: &'a World,
+        world: &'a Cache,
         autoscaler: &HorizontalPodAutoscaler,
         scale: Option<&'a Scale>,
     ) -> Option<Self> {
@@ -30,7 +30,7 @@ impl<'a> Workload<'a> {
             let object = world.object(&found.key).filter(|it| it.uid() == found.uid)?;
             return Some(Self { object, replicas: found.replicas, scale });
         }
-        let Named { group, kind, name } = named(&autoscaler.spec.scale_target_ref);
+        let ObjectRef { group, kind, name } = named(&autoscaler.spec.scale_target_ref);
         let resource = kinds::of_kind(&group, "v1", &kind)?.stored_as().clone();
         let namespace = autoscaler.metadata.namespace.as_ref()?;
         let object = world.object(&ObjectKey::new(resource, namespace, name))?;
@@ -57,7 +57,7 @@ impl<'a> Workload<'a> {
         selector.ok().filter(|selector| !selector.is_everything())
     }
 
-    pub(super) fn pods<'w>(&self, world: &'w World) -> impl Iterator<Item = &'w Pod>
+    pub(super) fn pods<'w>(&self, world: &'w Cache) -> impl Iterator<Item = &'w Pod>
     where
         'a: 'w,
     {
@@ -71,13 +71,13 @@ impl<'a> Workload<'a> {
 }
 
 /// The target of an autoscaler, if it is of no built-in kind.
-pub(super) fn custom(autoscaler: &HorizontalPodAutoscaler) -> Option<Named> {
+pub(super) fn custom(autoscaler: &HorizontalPodAutoscaler) -> Option<ObjectRef> {
     let named = named(&autoscaler.spec.scale_target_ref);
     kinds::of_kind(&named.group, "v1", &named.kind).is_none().then_some(named)
 }
 
-pub(super) fn named(reference: &CrossVersionObjectReference) -> Named {
+pub(super) fn named(reference: &CrossVersionObjectReference) -> ObjectRef {
     let parts = reference.api_version.as_deref().and_then(|it| it.split_once('/'));
     let group = parts.map_or("", |(group, _)| group).to_owned();
-    Named { group, kind: reference.kind.clone(), name: reference.name.clone() }
+    ObjectRef { group, kind: reference.kind.clone(), name: reference.name.clone() }
 }

@@ -1,11 +1,11 @@
 //! The machines, as far as it matters which version they run, and where each is on its way to another.
 
 use podium_types::k8s::api::core::v1::Node;
-use podium_types::{Machine, ObjectKey, OsOrder, OsPhase, OsRelease, OsStatus, Voting};
+use podium_types::{Machine, ObjectKey, OsOrder, OsPhase, OsRelease, OsStatus, VoterEligibility};
 
-use crate::health::Life;
+use crate::cache::Cache;
+use crate::node_health::Liveness;
 use crate::node_lifecycle::{condition, taint};
-use crate::world::World;
 
 /// The annotation that says who has cordoned a Node, and what it holds if it was an upgrade.
 pub(super) const CORDONED_BY: (&str, &str) = ("podium.dev/cordoned-by", "upgrade");
@@ -35,7 +35,7 @@ pub(super) enum Cordon {
 
 /// Where a machine is on its way to a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum MachinePhase {
     /// It was told nothing of it.
     Idle,
     /// It was told to get it.
@@ -53,21 +53,21 @@ pub(super) enum Place {
 }
 
 /// All machines of the cluster, by name. `leader` is the name of the one that leads.
-pub(super) fn observe<'a>(world: &'a World, leader: &str) -> Vec<Member<'a>> {
+pub(super) fn observe<'a>(world: &'a Cache, leader: &str) -> Vec<Member<'a>> {
     let all = world.all::<Machine>();
-    let all = all.filter(|(_, machine)| machine.spec.voting != Some(Voting::Expelled));
+    let all = all.filter(|(_, machine)| machine.spec.voting != Some(VoterEligibility::Expelled));
     let all = all.filter(|(_, machine)| !machine.spec.waits());
     all.map(|(key, machine)| look(world, leader, key, machine)).collect()
 }
 
 fn look<'a>(
-    world: &'a World,
+    world: &'a Cache,
     leader: &str,
     key: &'a ObjectKey,
     machine: &'a Machine,
 ) -> Member<'a> {
     let (name, node) = (key.name.as_str(), world.node(&key.name));
-    let lives = world.judgement(name).is_none_or(|judgement| judgement.life == Life::Alive);
+    let lives = world.judgement(name).is_none_or(|judgement| judgement.life == Liveness::Alive);
     let status = machine.status.as_ref();
     Member {
         name,
@@ -129,25 +129,25 @@ impl Member<'_> {
     }
 
     /// How far it is with a release that it is to have by this generation of the ClusterUpgrade.
-    pub(super) fn place(&self, release: &OsRelease, generation: i64) -> Place {
+    pub(super) fn place(&self, release: &OsRelease, generation: i64) -> MachinePhase {
         let order = self.order.filter(|order| order.generation == generation);
         if order.is_some() && self.boots() {
-            return Place::Booting;
+            return MachinePhase::Booting;
         }
         let is_blessed = self.status.is_some_and(|status| status.running.blessed);
         if is_blessed && self.runs(release) {
-            return Place::There;
+            return MachinePhase::There;
         }
         if !order.is_some_and(|order| order.is_for(release)) {
-            return Place::Idle;
+            return MachinePhase::Idle;
         }
         let status = self.status.filter(|status| status.generation == generation);
         match status.map(|status| status.phase) {
-            Some(OsPhase::FellBack) => Place::FellBack,
-            Some(OsPhase::Refused) => Place::Refused,
+            Some(OsPhase::FellBack) => MachinePhase::FellBack,
+            Some(OsPhase::Refused) => MachinePhase::Refused,
             // What it says may be of what it was told before.
-            Some(OsPhase::Staged) if self.has(release) => Place::Staged,
-            _ => Place::Fetching,
+            Some(OsPhase::Staged) if self.has(release) => MachinePhase::Staged,
+            _ => MachinePhase::Fetching,
         }
     }
 }

@@ -10,14 +10,14 @@ use podium_types::{
     OsStatus,
 };
 
+use super::drain::DrainState;
 use super::fleet::{Cordon, Member};
-use super::leaving::Leaving;
-use super::next::{Decision, next};
-use super::report::{DONE, says};
+use super::planner::{Decision, next};
+use super::progress::{DONE, says};
 
 /// What a machine makes of another version.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum UpgradeOutcome {
     Serves,
     Refuses,
     FallsBack,
@@ -29,8 +29,8 @@ struct Machine {
     cordon: Cordon,
     order: Option<OsOrder>,
     status: OsStatus,
-    leaving: Leaving,
-    fate: Fate,
+    leaving: DrainState,
+    fate: UpgradeOutcome,
 }
 
 struct Cluster {
@@ -61,8 +61,8 @@ impl Machine {
             cordon: Cordon::No,
             order: None,
             status: OsStatus { running, ..OsStatus::default() },
-            leaving: Leaving::default(),
-            fate: Fate::Serves,
+            leaving: DrainState::default(),
+            fate: UpgradeOutcome::Serves,
         }
     }
 
@@ -75,7 +75,7 @@ impl Machine {
         status.generation = order.generation;
         status.phase = match status.phase {
             _ if status.running == wanted => OsPhase::Running,
-            OsPhase::Booting if fate == Fate::FallsBack => {
+            OsPhase::Booting if fate == UpgradeOutcome::FallsBack => {
                 status.message = "the API does not answer".to_owned();
                 OsPhase::FellBack
             }
@@ -85,7 +85,7 @@ impl Machine {
             }
             OsPhase::FellBack if known.0 == order.generation => OsPhase::FellBack,
             OsPhase::Staged if order.boot => OsPhase::Booting,
-            _ if fate == Fate::Refuses => OsPhase::Refused,
+            _ if fate == UpgradeOutcome::Refuses => OsPhase::Refused,
             _ => {
                 status.other = Some(wanted);
                 OsPhase::Staged
@@ -260,7 +260,7 @@ fn machine_that_has_the_image_goes_before_a_worker() {
 fn bad_version_reaches_one_machine() {
     let mut cluster = Cluster::new();
     for name in ["n1", "n2", "n3", "n4"] {
-        cluster.machine(name).fate = Fate::FallsBack;
+        cluster.machine(name).fate = UpgradeOutcome::FallsBack;
     }
     cluster.run();
     assert_eq!((&*cluster.booted, cluster.versions()), (&["n4"][..], vec!["0.1.0"; 4]));
@@ -299,12 +299,12 @@ fn returning_canary_waits_while_its_replacement_boots() {
 #[test]
 fn all_return_when_the_third_machine_falls_back() {
     let mut cluster = Cluster::new();
-    cluster.machine("n3").fate = Fate::FallsBack;
+    cluster.machine("n3").fate = UpgradeOutcome::FallsBack;
     cluster.run();
     assert_eq!(cluster.booted, ["n4", "n2", "n3", "n4", "n2"]);
     assert_eq!(cluster.versions(), ["0.1.0"; 4]);
     assert!(cluster.nobody_is_cordoned());
-    cluster.machine("n3").fate = Fate::Serves;
+    cluster.machine("n3").fate = UpgradeOutcome::Serves;
     cluster.ask(|_| {});
     cluster.run();
     assert_eq!(cluster.versions(), ["0.2.0"; 4], "asked for again, it is tried again");
@@ -313,7 +313,7 @@ fn all_return_when_the_third_machine_falls_back() {
 #[test]
 fn refusal_stops_the_upgrade_where_it_is() {
     let mut cluster = Cluster::new();
-    cluster.machine("n2").fate = Fate::Refuses;
+    cluster.machine("n2").fate = UpgradeOutcome::Refuses;
     cluster.run();
     assert_eq!(cluster.booted, ["n4"]);
     let why = "n2 refuses it: room: 9 MiB are free; make room";
@@ -325,13 +325,13 @@ fn refusal_stops_the_upgrade_where_it_is() {
 fn what_keeps_pods_is_named_before_anything_is_cordoned() {
     let mut cluster = Cluster::new();
     let blocked = vec!["disruption budget web keeps web-1".to_owned()];
-    cluster.machine("n4").leaving = Leaving { left: 1, free: Vec::new(), blocked };
+    cluster.machine("n4").leaving = DrainState { left: 1, free: Vec::new(), blocked };
     cluster.run();
     assert_eq!(cluster.waits(), ["n4: disruption budget web keeps web-1"]);
     assert!(cluster.booted.is_empty() && cluster.nobody_is_cordoned());
     assert!(cluster.decide().wake.is_some(), "the pod may go by itself");
     let free = vec![(ObjectKey::new(resources::PODS, "n4", "web-1"), String::new())];
-    cluster.machine("n4").leaving = Leaving { left: 1, free, blocked: Vec::new() };
+    cluster.machine("n4").leaving = DrainState { left: 1, free, blocked: Vec::new() };
     cluster.run();
     assert!(cluster.is_done(), "{:?}", cluster.waits());
 }
@@ -389,7 +389,7 @@ fn what_is_only_staged_boots_nothing() {
 fn machine_that_comes_late_and_fails_takes_no_other_with_it() {
     let mut cluster = Cluster::new();
     cluster.run();
-    let late = Machine { fate: Fate::FallsBack, ..Machine::new(false) };
+    let late = Machine { fate: UpgradeOutcome::FallsBack, ..Machine::new(false) };
     cluster.machines.insert("n5", late);
     cluster.run();
     assert_eq!(cluster.versions(), ["0.2.0", "0.2.0", "0.2.0", "0.2.0", "0.1.0"]);

@@ -6,15 +6,15 @@ use podium_types::kinds::apps::daemon_set::STARTING;
 use podium_types::object::{list_at, map_of};
 use serde_json::{Value, json};
 
-use crate::bugs::{self, Bug};
 use crate::node_lifecycle::taint::{self, NO_EXECUTE, NO_SCHEDULE};
+use crate::planted_bugs::{self, Bug};
 use crate::pod::{Pod, Spec};
 use crate::scheduler::filter::tolerated;
-use crate::scheduler::selector;
+use crate::scheduler::node_affinity;
 
 /// What a node is to a set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Welcome {
+pub(super) enum NodeEligibility {
     /// It is to have no pod.
     #[default]
     None,
@@ -51,19 +51,19 @@ impl<'a> Placement<'a> {
         Some(Self { spec: Spec::of_template(&template)?, template, only })
     }
 
-    pub(super) fn on(&self, node: &Node) -> Welcome {
+    pub(super) fn on(&self, node: &Node) -> NodeEligibility {
         let bears = |effect: &str| {
             let mut taints = taint::all(node).filter(|taint| taint.effect == effect);
             taints.all(|taint| tolerated(&self.spec.tolerations, taint))
         };
         let is_meant = self.only.is_none() || self.only == node.metadata.name.as_ref();
         match (
-            is_meant && selector::wants(&self.spec, node) && bears(NO_EXECUTE),
+            is_meant && node_affinity::wants(&self.spec, node) && bears(NO_EXECUTE),
             bears(NO_SCHEDULE),
         ) {
-            (false, _) => Welcome::None,
-            (true, false) => Welcome::Tolerated,
-            (true, true) => Welcome::Wanted,
+            (false, _) => NodeEligibility::None,
+            (true, false) => NodeEligibility::Tolerated,
+            (true, true) => NodeEligibility::Wanted,
         }
     }
 
@@ -84,7 +84,7 @@ pub(super) fn node_of(pod: &Pod) -> Option<&str> {
         return Some(&pod.node);
     }
     let affinity = pod.spec.affinity.node_affinity.as_ref();
-    let affinity = affinity.filter(|_| !bugs::active(Bug::OverlookWaitingDaemon))?;
+    let affinity = affinity.filter(|_| !planted_bugs::active(Bug::OverlookWaitingDaemon))?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
     let name = required.node_selector_terms.first()?.match_fields.as_ref()?.first()?;
     name.values.as_ref()?.first().map(String::as_str)

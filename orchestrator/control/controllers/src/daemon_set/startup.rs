@@ -8,13 +8,13 @@ use podium_types::kinds::apps::daemon_set::STARTING;
 use podium_types::{Now, ObjectKey, Severity};
 use serde_json::json;
 
-use super::placement::{Placement, Welcome};
+use super::placement::{NodeEligibility, Placement};
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::node_lifecycle::{patch, taint};
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, rest_of};
-use crate::world::{Change, World};
 
 const COMPONENT: &str = "node-startup-controller";
 
@@ -30,7 +30,7 @@ impl Controller for NodeStartup {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let nodes: Vec<&str> = match change.after::<Pod>() {
             Some(pod) if pod.ready() && !pod.is_movable() => vec![&pod.node],
             None if change.key.resource == Node::RESOURCE => vec![&change.key.name],
@@ -45,7 +45,7 @@ impl Controller for NodeStartup {
         nodes.into_iter().filter(starts).map(key).collect()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some((object, node)) = world.whole::<Node>(key) else { return Plan::nothing() };
         // While it takes no daemons, nobody knows which it will have.
         if !has(node, STARTING) || has(node, taint::NOT_READY) || has(node, taint::UNREACHABLE) {
@@ -77,11 +77,11 @@ fn has(node: &Node, key: &str) -> bool {
 }
 
 /// A DaemonSet that is to serve on a node and does not.
-fn awaited<'a>(world: &'a World, name: &str, node: &Node) -> Option<&'a ObjectKey> {
+fn awaited<'a>(world: &'a Cache, name: &str, node: &Node) -> Option<&'a ObjectKey> {
     let is_late = |set: &DaemonSet| {
         let serves =
             |pod: &Pod| pod.ready() && pod.likeness.controller() == set.metadata.uid.as_deref();
-        Placement::of(set).is_some_and(|placement| placement.on(node) == Welcome::Wanted)
+        Placement::of(set).is_some_and(|placement| placement.on(node) == NodeEligibility::Wanted)
             && !world.pods_on(name).any(|pod| serves(pod))
     };
     world.all::<DaemonSet>().find(|(_, set)| is_late(set)).map(|(key, _)| &**key)

@@ -10,12 +10,12 @@ use podium_types::names::derived;
 use podium_types::{ObjectKey, canonical};
 use serde_json::{Value, json};
 
-use super::sets::{Set, Sets};
+use super::replica_sets::{PlannedReplicaSet, ReplicaSets};
+use crate::cache::Cache;
 use crate::object::{Object, Typed};
 use crate::selector::Labels;
 use crate::workload::counts::Counts;
 use crate::workload::ownership::reference_to;
-use crate::world::World;
 
 /// The revision of a ReplicaSet, and of the Deployment that it is the new one of.
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -25,7 +25,7 @@ const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 const HASH: &str = "pod-template-hash";
 /// Annotations of a Deployment that are its own business.
 const NOT_COPIED: [&str; 7] = [
-    super::fallback::SERVED,
+    super::rollback::SERVED,
     crate::reloader::SEEN,
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -57,7 +57,7 @@ pub(super) fn bare_metadata(template: &PodTemplateSpec) -> ObjectMeta {
 }
 
 /// Gives the new ReplicaSet, if there is one, the Deployment's annotations and the highest revision.
-pub(super) fn sync(deployment: &Deployment, sets: &mut Sets) {
+pub(super) fn sync(deployment: &Deployment, sets: &mut ReplicaSets) {
     let next = highest(&sets.old).saturating_add(1);
     let Some(new) = &mut sets.new else { return };
     copy_annotations(deployment, &mut new.annotations);
@@ -76,7 +76,11 @@ pub(super) fn sync(deployment: &Deployment, sets: &mut Sets) {
 
 /// Adds the ReplicaSet that the template still lacks, with no replicas yet. If another object has its name, the name is made
 /// with the next collision count; gives that count if it changed.
-pub(super) fn create(world: &World, deployment: &Deployment, sets: &mut Sets) -> Option<i32> {
+pub(super) fn create(
+    world: &Cache,
+    deployment: &Deployment,
+    sets: &mut ReplicaSets,
+) -> Option<i32> {
     let metadata = &deployment.metadata;
     let namespace = metadata.namespace.clone().unwrap_or_default();
     let base = metadata.name.as_deref().unwrap_or_default();
@@ -95,7 +99,7 @@ pub(super) fn create(world: &World, deployment: &Deployment, sets: &mut Sets) ->
     copy_annotations(deployment, &mut annotations);
     annotations.insert(REVISION.to_owned(), highest(&sets.old).saturating_add(1).to_string());
     let pods = Counts::default();
-    sets.new = Some(Set { key, before: None, replicas: 0, annotations, pods });
+    sets.new = Some(PlannedReplicaSet { key, before: None, replicas: 0, annotations, pods });
     (collisions != before.unwrap_or_default()).then_some(collisions)
 }
 
@@ -103,7 +107,7 @@ pub(super) fn create(world: &World, deployment: &Deployment, sets: &mut Sets) ->
 pub(super) fn object(
     owner: &Object,
     deployment: &Deployment,
-    set: &Set,
+    set: &PlannedReplicaSet,
     annotations: &Labels,
 ) -> Option<Value> {
     let (_, hash) = set.key.name.rsplit_once('-')?;
@@ -127,10 +131,11 @@ pub(super) fn object(
 
 /// Old ReplicaSets beyond the history that the user wants to keep, lowest revision first, with their uids. One that still has
 /// pods, or shall have some, stays.
-pub(super) fn surplus(deployment: &Deployment, sets: &Sets) -> Vec<(ObjectKey, String)> {
+pub(super) fn surplus(deployment: &Deployment, sets: &ReplicaSets) -> Vec<(ObjectKey, String)> {
     let keep = deployment.spec.revision_history_limit.unwrap_or(10);
     let keep = usize::try_from(keep).unwrap_or_default();
-    let mut old: Vec<&Set> = sets.old.iter().filter(|set| !terminating(set)).collect();
+    let mut old: Vec<&PlannedReplicaSet> =
+        sets.old.iter().filter(|set| !terminating(set)).collect();
     old.sort_by_key(|set| (number(&set.annotations), set.key.clone()));
     let too_many = old.len().saturating_sub(keep);
     old.into_iter()
@@ -140,7 +145,7 @@ pub(super) fn surplus(deployment: &Deployment, sets: &Sets) -> Vec<(ObjectKey, S
         .collect()
 }
 
-fn terminating(set: &Set) -> bool {
+fn terminating(set: &PlannedReplicaSet) -> bool {
     set.before.as_ref().is_some_and(|before| before.metadata.deletion_timestamp.is_some())
 }
 
@@ -156,7 +161,7 @@ pub(super) fn number(annotations: &Labels) -> i64 {
     annotations.get(REVISION).and_then(|number| number.parse().ok()).unwrap_or_default()
 }
 
-fn highest(sets: &[Set]) -> i64 {
+fn highest(sets: &[PlannedReplicaSet]) -> i64 {
     sets.iter().map(|set| number(&set.annotations)).max().unwrap_or_default()
 }
 

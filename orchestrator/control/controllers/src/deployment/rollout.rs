@@ -1,10 +1,10 @@
-//! How many replicas each ReplicaSet shall have: the arithmetic of a rollout, on [`Sets`] alone.
+//! How many replicas each ReplicaSet shall have: the arithmetic of a rollout, on [`ReplicaSets`] alone.
 
 use podium_types::k8s::api::apps::v1::Deployment;
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::sets::{Set, Sets};
-use crate::bugs::{self, Bug};
+use super::replica_sets::{PlannedReplicaSet, ReplicaSets};
+use crate::planted_bugs::{self, Bug};
 use crate::selector::Labels;
 
 /// What `spec.replicas` was when a ReplicaSet was last scaled.
@@ -75,15 +75,15 @@ fn scaled_value(value: &IntOrString, of: i32, hundredth: impl Fn(i64) -> i64) ->
 }
 
 /// Whether the Deployment got another size since its ReplicaSets got theirs.
-pub(super) fn scaled(sets: &Sets, limits: &Limits) -> bool {
-    let noted = |set: &Set| set.annotations.get(DESIRED)?.parse::<i32>().ok();
+pub(super) fn scaled(sets: &ReplicaSets, limits: &Limits) -> bool {
+    let noted = |set: &PlannedReplicaSet| set.annotations.get(DESIRED)?.parse::<i32>().ok();
     let mut running = sets.all().filter(|set| set.replicas > 0);
     running.any(|set| noted(set).is_some_and(|noted| noted != limits.desired))
 }
 
 /// Gives the Deployment's size to its ReplicaSets without moving the rollout on: all of it to the only one that runs, or to
 /// each its share.
-pub(super) fn scale_in_proportion(sets: &mut Sets, limits: &Limits) {
+pub(super) fn scale_in_proportion(sets: &mut ReplicaSets, limits: &Limits) {
     let running = sets.all().filter(|set| set.replicas > 0).count();
     if running <= 1 {
         scale_only_one(sets, limits);
@@ -99,8 +99,8 @@ pub(super) fn scale_in_proportion(sets: &mut Sets, limits: &Limits) {
 }
 
 /// The ReplicaSet that runs; the new one if none does, or the newest.
-fn scale_only_one(sets: &mut Sets, limits: &Limits) {
-    let others = sets.sum(Set::room);
+fn scale_only_one(sets: &mut ReplicaSets, limits: &Limits) {
+    let others = sets.sum(PlannedReplicaSet::room);
     let newest_old = sets.old.last().map(|set| set.key.clone());
     let has_new = sets.new.is_some();
     let none_runs = sets.all().all(|set| set.replicas == 0);
@@ -115,7 +115,7 @@ fn scale_only_one(sets: &mut Sets, limits: &Limits) {
 }
 
 /// Whether the new ReplicaSet alone does what the Deployment asks for.
-fn saturated(sets: &Sets, limits: &Limits) -> bool {
+fn saturated(sets: &ReplicaSets, limits: &Limits) -> bool {
     sets.new.as_ref().is_some_and(|new| {
         let noted = new.annotations.get(DESIRED).and_then(|noted| noted.parse::<i32>().ok());
         new.replicas == limits.desired
@@ -126,15 +126,16 @@ fn saturated(sets: &Sets, limits: &Limits) -> bool {
 
 /// Kubernetes' proportional scaling: each running ReplicaSet grows or shrinks in the ratio of the largest sizes allowed now
 /// and before, larger ones first; what rounding leaves goes to the first.
-fn share_out(sets: &mut Sets, limits: &Limits) {
+fn share_out(sets: &mut ReplicaSets, limits: &Limits) {
     let allowed = if limits.desired > 0 { limits.most() } else { 0 };
     let wanted = sets.sum(|set| set.replicas);
     let to_add = if allowed > wanted {
-        allowed.saturating_sub(sets.sum(Set::room)).max(0)
+        allowed.saturating_sub(sets.sum(PlannedReplicaSet::room)).max(0)
     } else {
         allowed.saturating_sub(wanted)
     };
-    let mut running: Vec<&mut Set> = sets.all_mut().filter(|set| set.replicas > 0).collect();
+    let mut running: Vec<&mut PlannedReplicaSet> =
+        sets.all_mut().filter(|set| set.replicas > 0).collect();
     // Newer first when growing, older first when shrinking, among those of one size.
     running.sort_by_key(|set| {
         let created = set.before.as_ref().and_then(|set| set.metadata.creation_timestamp.clone());
@@ -157,7 +158,7 @@ fn share_out(sets: &mut Sets, limits: &Limits) {
     }
 }
 
-fn share(set: &Set, limits: &Limits) -> i32 {
+fn share(set: &PlannedReplicaSet, limits: &Limits) -> i32 {
     if limits.desired == 0 {
         return set.replicas.saturating_neg();
     }
@@ -171,7 +172,7 @@ fn share(set: &Set, limits: &Limits) -> i32 {
 
 /// Recreate: the old ones to nothing; the new one to its size once no old pod is left, and none can come any more: a set that
 /// asks for pods makes up for those that somebody deleted.
-pub(super) fn recreate(sets: &mut Sets, limits: &Limits) {
+pub(super) fn recreate(sets: &mut ReplicaSets, limits: &Limits) {
     let old_ended = sets.old_pods() == 0 && sets.old.iter().all(|set| set.replicas == 0);
     sets.old.iter_mut().for_each(|set| set.replicas = 0);
     if let Some(new) = &mut sets.new
@@ -182,10 +183,10 @@ pub(super) fn recreate(sets: &mut Sets, limits: &Limits) {
 }
 
 /// Rolling update: one move up and one move down, each safe by itself.
-pub(super) fn roll(sets: &mut Sets, limits: &Limits) {
-    let room = limits.most().saturating_sub(sets.sum(Set::room));
+pub(super) fn roll(sets: &mut ReplicaSets, limits: &Limits) {
+    let room = limits.most().saturating_sub(sets.sum(PlannedReplicaSet::room));
     let Some(new) = &mut sets.new else { return };
-    if new.replicas >= limits.desired || bugs::active(Bug::ExceedSurge) {
+    if new.replicas >= limits.desired || planted_bugs::active(Bug::ExceedSurge) {
         new.replicas = limits.desired;
     } else {
         // Growing up to what it has already takes no room.
@@ -202,7 +203,7 @@ pub(super) fn roll(sets: &mut Sets, limits: &Limits) {
 }
 
 /// Old pods that do not serve go first: nobody misses them, and they may be why the rollout is stuck.
-fn drop_unavailable(old: &mut [Set], mut removable: i32) {
+fn drop_unavailable(old: &mut [PlannedReplicaSet], mut removable: i32) {
     for set in old {
         let drop = set.replicas.saturating_sub(set.available()).min(removable).max(0);
         set.replicas = set.replicas.saturating_sub(drop);
@@ -210,8 +211,9 @@ fn drop_unavailable(old: &mut [Set], mut removable: i32) {
     }
 }
 
-fn drop_available(sets: &mut Sets, limits: &Limits) {
-    let mut removable = sets.sum(Set::available).saturating_sub(limits.least_available());
+fn drop_available(sets: &mut ReplicaSets, limits: &Limits) {
+    let mut removable =
+        sets.sum(PlannedReplicaSet::available).saturating_sub(limits.least_available());
     for set in &mut sets.old {
         let drop = set.replicas.min(removable).max(0);
         set.replicas = set.replicas.saturating_sub(drop);

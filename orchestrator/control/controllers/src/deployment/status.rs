@@ -6,8 +6,8 @@ use podium_types::Now;
 use podium_types::k8s::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::replica_sets::{PlannedReplicaSet, ReplicaSets};
 use super::rollout::Limits;
-use super::sets::{Set, Sets};
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::pod::elapsed;
@@ -20,7 +20,7 @@ const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const PAUSED: &str = "DeploymentPaused";
 
 /// Whether all pods there are come from the template as it is now, and serve.
-pub(super) fn complete(deployment: &Deployment, sets: &Sets) -> bool {
+pub(super) fn complete(deployment: &Deployment, sets: &ReplicaSets) -> bool {
     let desired = deployment.spec.replicas.unwrap_or(1);
     let updated = sets.new.as_ref().map_or(0, |new| new.pods.active);
     let all = sets.sum(|set| set.pods.active);
@@ -41,7 +41,7 @@ pub(super) fn has_timed_out(deployment: &Deployment, set: &str) -> bool {
 pub(super) fn report(
     object: &Object,
     deployment: &Deployment,
-    sets: &Sets,
+    sets: &ReplicaSets,
     collisions: Option<i32>,
     now: Now,
     plan: &mut Plan,
@@ -80,7 +80,11 @@ fn is_news(deployment: &Deployment, before: &DeploymentStatus, after: &Deploymen
         || complete(after) && (!complete(before) || after.terminating_replicas == Some(0))
 }
 
-fn counts(deployment: &Deployment, sets: &Sets, before: &DeploymentStatus) -> DeploymentStatus {
+fn counts(
+    deployment: &Deployment,
+    sets: &ReplicaSets,
+    before: &DeploymentStatus,
+) -> DeploymentStatus {
     let some = |count: i32| Some(count).filter(|count| *count > 0);
     let available = sets.sum(|set| set.pods.available);
     DeploymentStatus {
@@ -134,7 +138,7 @@ fn deadline(deployment: &Deployment) -> Option<Duration> {
 
 struct Progress<'a> {
     deployment: &'a Deployment,
-    sets: &'a Sets,
+    sets: &'a ReplicaSets,
     before: &'a DeploymentStatus,
     deadline: Duration,
     now: Now,
@@ -211,7 +215,7 @@ impl Progress<'_> {
     }
 
     fn subject(&self) -> String {
-        let set: Option<&Set> = self.sets.new.as_ref();
+        let set: Option<&PlannedReplicaSet> = self.sets.new.as_ref();
         let deployment = self.deployment.metadata.name.as_deref().unwrap_or_default();
         set.map_or_else(
             || format!("Deployment \"{deployment}\""),

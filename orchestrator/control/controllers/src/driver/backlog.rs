@@ -10,10 +10,10 @@ use podium_types::kinds::coordination::lease::BEHIND;
 use podium_types::{Now, Severity, Step};
 use serde_json::json;
 
-use super::{Queue, record};
+use super::{WorkQueue, record};
+use crate::cache::Cache;
 use crate::pod::elapsed;
 use crate::workload::annotation;
-use crate::world::World;
 use crate::{leader_lease, scheduler};
 
 /// Less than so much is no overload, however long it has waited: somebody else keeps it, or nobody has led.
@@ -38,7 +38,7 @@ pub struct Backlog {
 
 impl Backlog {
     /// As it is now. This costs the same however much waits.
-    pub(super) fn of(world: &World, queue: &Queue, untold: u64, now: Now) -> Self {
+    pub(super) fn of(world: &Cache, queue: &WorkQueue, untold: u64, now: Now) -> Self {
         let untried = world.oldest_untried().map(|created| elapsed(created, now));
         let behind = untried.unwrap_or_default().max(queue.longest_wait());
         Self { keys: queue.queued(), pods: scheduler::pending(world), behind, untold }
@@ -56,21 +56,21 @@ impl Backlog {
 
 /// Keeps the note in the Lease true.
 #[derive(Debug, Default)]
-pub(super) struct Bulletin {
+pub(super) struct BacklogPublisher {
     /// When it may be written again.
     next: Duration,
     /// Whether there was one at the last look.
     is_noted: bool,
 }
 
-impl Bulletin {
+impl BacklogPublisher {
     /// When to look again whatever happens: a note has to go, also when nothing happens any more.
     pub(super) fn next_look(&self) -> Option<Duration> {
         self.is_noted.then_some(self.next)
     }
 
     /// What to write now.
-    pub(super) fn look(&mut self, world: &World, backlog: &Backlog, now: Now) -> Vec<Step> {
+    pub(super) fn look(&mut self, world: &Cache, backlog: &Backlog, now: Now) -> Vec<Step> {
         let key = leader_lease::key();
         let lease = world.whole::<Lease>(&key);
         self.is_noted =

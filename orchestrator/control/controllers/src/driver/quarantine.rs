@@ -13,16 +13,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_types::containment::{
-    Counted, PANICKED, Panic, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
-};
 use podium_types::kind::resources;
-use podium_types::{Notice, Now, ObjectKey, Severity};
+use podium_types::panic_containment::{
+    PANICKED, Panic, QuarantineToken, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
+};
+use podium_types::{EventRecord, Now, ObjectKey, Severity};
 
 use super::{Action, Driver, TaskKey, record};
+use crate::cache::Change;
 use crate::plan::Plan;
 use crate::pod::Pod;
-use crate::world::Change;
 use crate::{leader_lease, scheduler};
 
 /// The first back-off; it doubles up to [`RETRY_INTERVAL`]. Short, because a panic may depend on a passing state.
@@ -57,14 +57,14 @@ enum State {
 struct Entry {
     state: State,
     delay: Duration,
-    _counted: Counted,
+    _counted: QuarantineToken,
 }
 
 /// The quarantined objects of one term. Normally empty, so it has no indexes.
 #[derive(Default)]
 pub(super) struct Quarantine {
     entries: BTreeMap<(ObjectKey, Stage), Entry>,
-    notices: Vec<Notice>,
+    notices: Vec<EventRecord>,
     /// The monotonic time of the current step.
     pub(super) now: Duration,
 }

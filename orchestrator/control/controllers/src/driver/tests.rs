@@ -7,9 +7,9 @@ use podium_types::{Now, ObjectKey, Severity, Step};
 use serde_json::json;
 
 use super::{Action, CallResult, Driver, Input, RunId};
+use crate::cache::{Cache, Change, ObjectEvent};
 use crate::controller::Controller;
 use crate::plan::Plan;
-use crate::world::{Change, ObjectEvent, World};
 
 mod overload;
 mod panics;
@@ -22,11 +22,11 @@ impl Controller for Counter {
         "counter"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         vec![(*change.key).clone()]
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let Some(object) = world.object(key) else { return Plan::nothing() };
         let patch = json!({"metadata": {"resourceVersion": object.revision.to_string()}});
         if object.revision >= 100 {
@@ -35,7 +35,7 @@ impl Controller for Counter {
         Plan::of(vec![Step::Patch { key: key.clone(), subresource: None, patch }])
     }
 
-    fn family(&self, _: &World, _: &ObjectKey) -> ObjectKey {
+    fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
         ObjectKey::new(resources::NODES, "", "all")
     }
 }
@@ -50,7 +50,7 @@ fn node(name: &str, revision: u64) -> ObjectEvent {
 }
 
 fn driver() -> Driver {
-    Driver::new(vec![Box::new(Counter)], World::new())
+    Driver::new(vec![Box::new(Counter)], Cache::new())
 }
 
 fn observe(driver: &mut Driver, events: Vec<ObjectEvent>, through: u64) -> Vec<RunId> {
@@ -187,7 +187,7 @@ fn key_is_planned_again_at_its_wake_time_without_any_event() {
 
 #[test]
 fn snapshot_counts_as_new() {
-    let mut world = World::new();
+    let mut world = Cache::new();
     world.apply(&node("a", 4));
     world.complete(4);
     let mut driver = Driver::new(vec![Box::new(Counter)], world);
@@ -195,18 +195,18 @@ fn snapshot_counts_as_new() {
 }
 
 /// Creates a node `b` and tells of it.
-struct Teller;
+struct EventEmitter;
 
-impl Controller for Teller {
+impl Controller for EventEmitter {
     fn name(&self) -> &'static str {
         "teller"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         vec![(*change.key).clone()]
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let Some(object) = world.object(key) else { return Plan::nothing() };
         let mut plan = Plan::nothing();
         let patch = json!({});
@@ -219,7 +219,7 @@ impl Controller for Teller {
 #[test]
 fn event_is_reported_after_its_step_is_done_and_only_then() {
     for (results, reported) in [(done(1), 1), (refused(), 0)] {
-        let mut driver = Driver::new(vec![Box::new(Teller)], World::new());
+        let mut driver = Driver::new(vec![Box::new(EventEmitter)], Cache::new());
         let events = vec![node("a", 1)];
         let actions = driver.step(now(0), Input::Observed { events, through: 1 });
         let [Action::Run { run, calls, .. }] = &actions[..] else { panic!("{actions:?}") };
@@ -231,18 +231,18 @@ fn event_is_reported_after_its_step_is_done_and_only_then() {
 }
 
 /// Wants something done to each node below revision 100, and is in no hurry.
-struct Patient;
+struct RequeueController;
 
-impl Controller for Patient {
+impl Controller for RequeueController {
     fn name(&self) -> &'static str {
         "patient"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         vec![(*change.key).clone()]
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let object = world.object(key).filter(|object| object.revision < 100);
         if object.is_none() {
             return Plan::nothing();
@@ -254,7 +254,7 @@ impl Controller for Patient {
 
 #[test]
 fn what_may_wait_is_done_once_for_all_that_comes_meanwhile() {
-    let mut driver = Driver::new(vec![Box::new(Patient)], World::new());
+    let mut driver = Driver::new(vec![Box::new(RequeueController)], Cache::new());
     for (revision, millis) in (1..).zip([0, 200, 499]) {
         let events = vec![node("a", revision)];
         let input = Input::Observed { events, through: revision };
@@ -270,7 +270,7 @@ fn what_may_wait_is_done_once_for_all_that_comes_meanwhile() {
 
 #[test]
 fn what_may_wait_and_is_no_longer_wanted_is_not_done() {
-    let mut driver = Driver::new(vec![Box::new(Patient)], World::new());
+    let mut driver = Driver::new(vec![Box::new(RequeueController)], Cache::new());
     observe(&mut driver, vec![node("a", 1)], 1);
     observe(&mut driver, vec![node("a", 100)], 100);
     assert!(driver.idle());
@@ -280,7 +280,7 @@ fn what_may_wait_and_is_no_longer_wanted_is_not_done() {
 #[test]
 fn flood_of_keys_is_planned_in_steps_with_room_for_others_between() {
     let nodes = |from: usize| (from..5_000).map(|index| node(&format!("n{index}"), 100));
-    let mut driver = Driver::new(vec![Box::new(Patient)], World::new());
+    let mut driver = Driver::new(vec![Box::new(RequeueController)], Cache::new());
     let events = nodes(0).collect();
     driver.step(now(0), Input::Observed { events, through: 100 });
     let mut steps = 1;

@@ -6,7 +6,7 @@
 use podium_types::k8s::api::core::v1::{ObjectReference, Service};
 use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointConditions, EndpointHints};
 
-use super::hints::Nearness;
+use super::topology_hints::TrafficDistribution;
 use crate::pod::Pod;
 
 /// See the module.
@@ -18,7 +18,7 @@ pub(super) struct Backend<'a> {
     ready: bool,
     hostname: Option<&'a str>,
     zone: Option<&'a str>,
-    nearness: Option<Nearness>,
+    nearness: Option<TrafficDistribution>,
 }
 
 impl<'a> Backend<'a> {
@@ -38,7 +38,7 @@ impl<'a> Backend<'a> {
             ready: publish == Some(true) || (pod.ready() && !pod.terminating()),
             hostname: network.hostname.as_deref().filter(|_| is_named),
             zone,
-            nearness: Nearness::of(service),
+            nearness: TrafficDistribution::of(service),
         }
     }
 
@@ -120,16 +120,16 @@ mod tests {
     use podium_types::k8s::api::core::v1::Service;
     use podium_types::kind::resources;
 
-    use super::{Backend, Nearness};
+    use super::{Backend, TrafficDistribution};
+    use crate::cache::Interner;
     use crate::pod::Pod;
-    use crate::world::Shared;
 
     #[test]
     fn endpoint_tells_of_its_backend_until_one_of_them_changes() {
         let key = Arc::new(ObjectKey::new(resources::PODS, "default", "web-0"));
         let json =
             br#"{"metadata": {"uid": "u"}, "spec": {"nodeName": "n1", "hostname": "web-0"}}"#;
-        let pod = Pod::decode(&key, 1, &json[..].into(), &mut Shared::default()).expect("a pod");
+        let pod = Pod::decode(&key, 1, &json[..].into(), &mut Interner::default()).expect("a pod");
         let service = Service::default();
         let backend = Backend::new(&service, &pod, "10.0.0.7", None);
         let endpoint = backend.endpoint();
@@ -139,7 +139,7 @@ mod tests {
             Backend { ready: true, ..backend },
             Backend { hostname: Some("web-0"), ..backend },
             Backend { zone: Some("east"), ..backend },
-            Backend { nearness: Some(Nearness::Node), ..backend },
+            Backend { nearness: Some(TrafficDistribution::Node), ..backend },
         ];
         for other in others {
             assert!(!other.is_told_by(&endpoint), "{other:?}");

@@ -13,10 +13,10 @@ use podium_types::names::derived;
 use podium_types::{Propagation, Step};
 
 use super::backend::Backend;
-use super::{Shape, ShapeKey, shape_key};
+use super::{ShapeKey, SliceShape, shape_key};
+use crate::cache::{Cache, SERVICE_NAME};
 use crate::object::{Object, Typed};
 use crate::selector::Labels;
-use crate::world::{SERVICE_NAME, World};
 
 /// The most endpoints of a slice: a change of one endpoint rewrites its slice, so they are kept small.
 pub const MOST: usize = 100;
@@ -34,14 +34,14 @@ struct Slice<'a> {
 
 /// The steps from the slices that there are to those that hold `wanted`.
 pub(super) fn pack<'a>(
-    world: &'a World,
+    world: &'a Cache,
     service: &Object,
     typed: &Service,
-    wanted: impl Iterator<Item = (Shape, Vec<Backend<'a>>)>,
+    wanted: impl Iterator<Item = (SliceShape, Vec<Backend<'a>>)>,
 ) -> Vec<Step> {
     let labels = labels(typed);
     let mut ours = ours(world, service, &labels);
-    let mut fresh = Fresh { world, service, labels, made: 0 };
+    let mut fresh = SliceFactory { world, service, labels, made: 0 };
     let mut steps = Vec::new();
     for (shape, backends) in wanted {
         let slices = ours.remove(&shape_key(&shape)).unwrap_or_default();
@@ -56,7 +56,7 @@ pub(super) fn pack<'a>(
 
 /// Slices that a former Service of this name left when it was deleted without its dependents: nobody keeps them true,
 /// and by their label they still lead clients of this Service to where nothing may be.
-fn abandoned<'a>(world: &'a World, service: &'a Object) -> impl Iterator<Item = &'a Object> {
+fn abandoned<'a>(world: &'a Cache, service: &'a Object) -> impl Iterator<Item = &'a Object> {
     world.slices_of(&service.key.namespace, &service.key.name).filter(|object| {
         let managed = object.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == US);
         managed && object.metadata.owners.is_empty() && !object.terminating()
@@ -72,7 +72,7 @@ pub(crate) fn is_of(slice: &Object, owner: &Object, controller: &str) -> bool {
 
 /// The slices of this very Service that this controller manages, by shape.
 fn ours<'a>(
-    world: &'a World,
+    world: &'a Cache,
     service: &Object,
     labels: &Labels,
 ) -> BTreeMap<ShapeKey, Vec<Slice<'a>>> {
@@ -94,9 +94,9 @@ fn ours<'a>(
 /// Puts the pods of one shape into its slices.
 fn fill<'a>(
     mut slices: Vec<Slice<'a>>,
-    shape: &Shape,
+    shape: &SliceShape,
     backends: Vec<Backend<'a>>,
-    fresh: &mut Fresh<'_>,
+    fresh: &mut SliceFactory<'_>,
     steps: &mut Vec<Step>,
 ) {
     // By hash, because there may be thousands; what is left of them is put in order before it decides anything.
@@ -173,15 +173,15 @@ fn labels(service: &Service) -> Labels {
 }
 
 /// Makes new slices, under names that are a function of the Service and of the slices that it has.
-struct Fresh<'a> {
-    world: &'a World,
+struct SliceFactory<'a> {
+    world: &'a Cache,
     service: &'a Object,
     labels: Labels,
     made: usize,
 }
 
-impl Fresh<'_> {
-    fn slice(&mut self, (family, ports): &Shape, endpoints: Vec<Endpoint>) -> Option<Step> {
+impl SliceFactory<'_> {
+    fn slice(&mut self, (family, ports): &SliceShape, endpoints: Vec<Endpoint>) -> Option<Step> {
         let base = &self.service.key.name;
         let metadata = ObjectMeta {
             name: Some(self.name()),
@@ -215,7 +215,7 @@ impl Fresh<'_> {
 
 /// A name for a new slice of a Service, or of the Endpoints that are called like it: a function of the slices that there are, and of how
 /// many have been `made` since.
-pub(crate) fn new_name(world: &World, owner: &Object, made: &mut usize) -> String {
+pub(crate) fn new_name(world: &Cache, owner: &Object, made: &mut usize) -> String {
     let (namespace, base) = (&owner.key.namespace, &owner.key.name);
     let present = world.slices_of(namespace, base);
     let present: Vec<String> =

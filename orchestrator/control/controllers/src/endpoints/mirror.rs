@@ -15,13 +15,13 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerRefe
 use podium_types::{Now, ObjectKey, Step};
 
 use super::selects_pods;
+use crate::cache::{Cache, Change, SERVICE_NAME};
 use crate::controller::Controller;
 use crate::endpoint_slice::packing::{self, MANAGED_BY};
-use crate::endpoint_slice::{Shape, ShapeKey, service_of, shape_key};
+use crate::endpoint_slice::{ShapeKey, SliceShape, service_of, shape_key};
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::selector::Labels;
-use crate::world::{Change, SERVICE_NAME, World};
 
 const US: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -44,7 +44,7 @@ impl Controller for MirrorController {
         "endpointslicemirroring-controller"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         let ObjectKey { resource, namespace, name } = &*change.key;
         let key = |name: &str| ObjectKey::new(Endpoints::RESOURCE, namespace, name);
         let is_free = |service: &&std::sync::Arc<Service>| !selects_pods(service);
@@ -64,7 +64,7 @@ impl Controller for MirrorController {
         Vec::new()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let slices = world.slices_of(&key.namespace, &key.name).filter(|slice| is_mirror(slice));
         let slices: Vec<&Object> = slices.filter(|slice| !slice.terminating()).collect();
         // Of an Endpoints that was deleted without its dependents.
@@ -92,7 +92,7 @@ fn is_mirror(slice: &Object) -> bool {
 }
 
 /// Whether an Endpoints is what stands behind a Service.
-fn is_wanted(world: &World, key: &ObjectKey, endpoints: &Endpoints) -> bool {
+fn is_wanted(world: &Cache, key: &ObjectKey, endpoints: &Endpoints) -> bool {
     let metadata = &endpoints.metadata;
     let skips = metadata.labels.as_ref().and_then(|labels| labels.get(SKIP));
     let is_lock = metadata.annotations.as_ref().is_some_and(|it| it.contains_key(LOCK));
@@ -103,8 +103,8 @@ fn is_wanted(world: &World, key: &ObjectKey, endpoints: &Endpoints) -> bool {
 }
 
 /// The contents of the slices that say what an Endpoints says: addresses of one family with the same ports are in one.
-fn wanted(endpoints: &Endpoints) -> Vec<(Shape, Vec<Endpoint>)> {
-    let mut shapes: BTreeMap<ShapeKey, (Shape, BTreeMap<String, Endpoint>)> = BTreeMap::new();
+fn wanted(endpoints: &Endpoints) -> Vec<(SliceShape, Vec<Endpoint>)> {
+    let mut shapes: BTreeMap<ShapeKey, (SliceShape, BTreeMap<String, Endpoint>)> = BTreeMap::new();
     for subset in endpoints.subsets.iter().flatten() {
         let ports: Vec<EndpointPort> = subset.ports.iter().flatten().map(port).collect();
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
@@ -153,10 +153,10 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
 
 /// The steps from the slices that there are to those that are wanted.
 fn reconcile<'a>(
-    world: &World,
+    world: &Cache,
     (object, endpoints): (&Object, &Endpoints),
     present: impl Iterator<Item = &'a Object>,
-    wanted: Vec<(Shape, Vec<Endpoint>)>,
+    wanted: Vec<(SliceShape, Vec<Endpoint>)>,
 ) -> Vec<Step> {
     let mut left: BTreeMap<ShapeKey, Vec<(&Object, &EndpointSlice)>> = BTreeMap::new();
     for slice in present {
@@ -189,7 +189,7 @@ fn reconcile<'a>(
     steps
 }
 
-fn fresh(owner: &Object, name: String, (family, ports): &Shape) -> EndpointSlice {
+fn fresh(owner: &Object, name: String, (family, ports): &SliceShape) -> EndpointSlice {
     let metadata = ObjectMeta {
         name: Some(name),
         namespace: Some(owner.key.namespace.clone()),

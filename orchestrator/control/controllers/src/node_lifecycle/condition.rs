@@ -5,9 +5,9 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use podium_types::{Machine, Now, ObjectKey};
 use serde_json::json;
 
-use crate::health::{Judgement, Life};
+use crate::cache::Cache;
+use crate::node_health::{Liveness, NodeAssessment};
 use crate::object::Typed;
-use crate::world::World;
 use podium_types::Step;
 
 /// What a node says of itself; nobody knows while it is silent.
@@ -37,15 +37,15 @@ pub fn is(node: &Node, kind: &str, status: &str) -> bool {
 pub(super) fn correct(
     key: &ObjectKey,
     node: &Node,
-    judgement: Option<&Judgement>,
+    judgement: Option<&NodeAssessment>,
     now: Now,
 ) -> Option<Step> {
     let judgement = judgement?;
     let mut all =
         node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     match judgement.life {
-        Life::Dead | Life::Doubted if is(node, "Ready", "Unknown") => return None,
-        Life::Dead | Life::Doubted => {
+        Liveness::Dead | Liveness::Doubted if is(node, "Ready", "Unknown") => return None,
+        Liveness::Dead | Liveness::Doubted => {
             if ready(node).is_none() {
                 all.push(NodeCondition { type_: "Ready".to_owned(), ..NodeCondition::default() });
             }
@@ -53,9 +53,9 @@ pub(super) fn correct(
                 .filter(|condition| OWN_WORD.contains(&condition.type_.as_str()))
                 .for_each(|condition| set(condition, "Unknown", (REASON, MESSAGE), now));
         }
-        Life::Alive | Life::Returning if !is(node, "Ready", "Unknown") => return None,
+        Liveness::Alive | Liveness::Returning if !is(node, "Ready", "Unknown") => return None,
         // The rest of its word follows from the node itself.
-        Life::Alive | Life::Returning => {
+        Liveness::Alive | Liveness::Returning => {
             let ready = all.iter_mut().find(|condition| condition.type_ == "Ready")?;
             if judgement.ready {
                 set(ready, "True", ("KubeletReady", "the node runs pods"), now);
@@ -69,12 +69,12 @@ pub(super) fn correct(
 
 /// The step that takes the word of a silent machine that it is ready, if it says so. When it is heard again it says so anew.
 pub(super) fn machine_unknown(
-    world: &World,
+    world: &Cache,
     name: &str,
-    judgement: Option<&Judgement>,
+    judgement: Option<&NodeAssessment>,
     now: Now,
 ) -> Option<Step> {
-    if !matches!(judgement?.life, Life::Dead | Life::Doubted) {
+    if !matches!(judgement?.life, Liveness::Dead | Liveness::Doubted) {
         return None;
     }
     let key = ObjectKey::new(Machine::RESOURCE, "", name);

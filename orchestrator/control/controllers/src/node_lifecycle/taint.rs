@@ -6,7 +6,7 @@ use podium_types::{Now, ObjectKey};
 use serde_json::json;
 
 use super::condition;
-use crate::health::{Judgement, Life};
+use crate::node_health::{Liveness, NodeAssessment};
 use podium_types::Step;
 
 /// The node is not heard.
@@ -25,7 +25,7 @@ pub(crate) const PRESSURES: [(&str, &str); 3] = [
 pub(crate) const NO_SCHEDULE: &str = "NoSchedule";
 pub(crate) const NO_EXECUTE: &str = "NoExecute";
 
-type Mark = (&'static str, &'static str);
+type TaintKey = (&'static str, &'static str);
 
 /// The taints that pods have to leave for.
 pub fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
@@ -53,14 +53,14 @@ fn is_ours(taint: &Taint) -> bool {
 pub(super) fn correct(
     key: &ObjectKey,
     node: &Node,
-    judgement: Option<&Judgement>,
+    judgement: Option<&NodeAssessment>,
     now: Now,
 ) -> Option<Step> {
     let wanted = wanted(node, judgement);
-    let is = |taint: &Taint, mark: &Mark| taint.key == mark.0 && taint.effect == mark.1;
+    let is = |taint: &Taint, mark: &TaintKey| taint.key == mark.0 && taint.effect == mark.1;
     let surplus = |taint: &Taint| is_ours(taint) && !wanted.iter().any(|mark| is(taint, mark));
-    let missing = |mark: &&Mark| !all(node).any(|taint| is(taint, mark));
-    let missing: Vec<&Mark> = wanted.iter().filter(missing).collect();
+    let missing = |mark: &&TaintKey| !all(node).any(|taint| is(taint, mark));
+    let missing: Vec<&TaintKey> = wanted.iter().filter(missing).collect();
     if missing.is_empty() && !all(node).any(surplus) {
         return None;
     }
@@ -75,18 +75,18 @@ pub(super) fn correct(
     Some(super::patch(key, node, None, ("spec", &json!({"taints": taints}))))
 }
 
-fn wanted(node: &Node, judgement: Option<&Judgement>) -> Vec<Mark> {
+fn wanted(node: &Node, judgement: Option<&NodeAssessment>) -> Vec<TaintKey> {
     let mut wanted = Vec::new();
     let cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     if cordoned {
         wanted.push((UNSCHEDULABLE, NO_SCHEDULE));
     }
     match judgement.map(|judgement| judgement.life) {
-        Some(Life::Dead | Life::Returning) => {
+        Some(Liveness::Dead | Liveness::Returning) => {
             wanted.extend([(UNREACHABLE, NO_SCHEDULE), (UNREACHABLE, NO_EXECUTE)]);
         }
-        Some(Life::Doubted) => wanted.push((UNREACHABLE, NO_SCHEDULE)),
-        Some(Life::Alive) | None => {
+        Some(Liveness::Doubted) => wanted.push((UNREACHABLE, NO_SCHEDULE)),
+        Some(Liveness::Alive) | None => {
             let long = judgement.is_some_and(|judgement| judgement.long_unready);
             // Nobody judges: what an earlier leader found stands.
             let unjudged = judgement.is_none() && condition::is(node, "Ready", "Unknown");

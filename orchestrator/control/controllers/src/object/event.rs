@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use super::{Metadata, MetadataText};
-use crate::world::Shared;
+use super::{Metadata, StoredMetadata};
+use crate::cache::Interner;
 
 /// See the module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,9 +18,9 @@ pub struct Event {
 impl Event {
     pub(super) fn decode(
         json: &[u8],
-        shared: &mut Shared,
+        shared: &mut Interner,
     ) -> Result<(Self, Metadata), serde_json::Error> {
-        let text: Text = serde_json::from_slice(json)?;
+        let text: StoredEvent = serde_json::from_slice(json)?;
         let metadata = Metadata::new(text.metadata, shared);
         let times = [
             text.series.and_then(|series| series.last_observed_time),
@@ -36,10 +36,10 @@ impl Event {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Text {
-    metadata: MetadataText,
+struct StoredEvent {
+    metadata: StoredMetadata,
     count: Option<i64>,
-    series: Option<SeriesText>,
+    series: Option<StoredSeries>,
     event_time: Option<Timestamp>,
     first_timestamp: Option<Timestamp>,
     last_timestamp: Option<Timestamp>,
@@ -47,6 +47,6 @@ struct Text {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct SeriesText {
+struct StoredSeries {
     last_observed_time: Option<Timestamp>,
 }

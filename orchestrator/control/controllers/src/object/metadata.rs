@@ -7,8 +7,8 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::cache::Interner;
 use crate::selector::Labels;
-use crate::world::Shared;
 
 /// See the module.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl Metadata {
         self.finalizers.iter().any(|present| present == finalizer)
     }
 
-    pub(crate) fn new(text: Text, shared: &mut Shared) -> Self {
+    pub(crate) fn new(text: StoredMetadata, shared: &mut Interner) -> Self {
         Self {
             uid: text.uid.unwrap_or_default(),
             labels: shared.labels.share(text.labels.unwrap_or_default().into()),
@@ -81,7 +81,7 @@ impl Metadata {
 /// `metadata` as it is stored, as far as it is read.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Text {
+pub(crate) struct StoredMetadata {
     uid: Option<Arc<str>>,
     labels: Option<Labels>,
     owner_references: Option<Vec<OwnerReference>>,
@@ -102,7 +102,7 @@ struct Annotations {
     index_failures: Option<String>,
 }
 
-impl Text {
+impl StoredMetadata {
     /// How many pods of a Job's index have failed before this one.
     pub(crate) fn index_failures(&self) -> Option<u32> {
         self.annotations.as_ref()?.index_failures.as_ref()?.parse().ok()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use podium_pod_lifecycle::resources::{Needs, Resources, Role, host_port, reserved};
+use podium_pod_lifecycle::resources::{ContainerRole, PodRequests, Resources, host_port, reserved};
 use podium_types::canonical::pick;
 use podium_types::k8s::api::core::v1::ContainerPort;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
@@ -15,12 +15,12 @@ use podium_types::{ObjectKey, storage};
 use serde::Deserialize;
 use serde::de::{Error as _, IgnoredAny};
 
-use super::spec::{ClaimUse, Ephemeral, Lasting, Port, Spec, Verbatim};
-use super::{Exit, Likeness, Network, Phase, Pod, Record, Refusal};
-use crate::object::{Metadata, MetadataText};
+use super::spec::{ClaimUse, EphemeralClaim, LongRunningContainer, Port, RawJson, Spec};
+use super::{Exit, Network, Phase, Pod, PodClass, PodHistory, Unschedulable};
+use crate::cache::Interner;
+use crate::object::{Metadata, StoredMetadata};
 use crate::scheduler;
 use crate::selector::Labels;
-use crate::world::Shared;
 
 impl Pod {
     /// Reads a pod.
@@ -31,17 +31,17 @@ impl Pod {
         key: &Arc<ObjectKey>,
         revision: u64,
         stored: &Bytes,
-        shared: &mut Shared,
+        shared: &mut Interner,
     ) -> Result<Self, serde_json::Error> {
         let json = str::from_utf8(stored).map_err(serde_json::Error::custom)?;
-        let text: Text = serde_json::from_str(json)?;
+        let text: StoredPod = serde_json::from_str(json)?;
         let [spec_text, status_text] =
             pick(json, ["spec", "status"]).map(Option::unwrap_or_default);
         let (spec, status) = (text.spec.unwrap_or_default(), text.status.unwrap_or_default());
         let record = record(&text.metadata, &status);
         let metadata = Arc::new(Metadata::new(text.metadata, shared));
         let controller = metadata.controller().map(|owner| Arc::clone(&owner.uid));
-        let likeness = Likeness {
+        let likeness = PodClass {
             namespace: shared.names.share(key.namespace.as_str().into()),
             controller: controller.unwrap_or_default(),
             labels: Arc::clone(&metadata.labels),
@@ -66,7 +66,7 @@ impl Pod {
             phase: phase(status.phase.as_deref().unwrap_or_default()),
             ready_since: ready.map(|since| since.unwrap_or(metadata.created)),
             refusal: refusal
-                .map(|it| Arc::new(Refusal { nominated: status.nominated_node_name, ..it })),
+                .map(|it| Arc::new(Unschedulable { nominated: status.nominated_node_name, ..it })),
             record,
             network: Network {
                 addresses: addresses(status.pod_ip, status.pod_ips),
@@ -83,19 +83,19 @@ impl Spec {
     /// That of the pods which a template makes.
     pub(crate) fn of_template(template: &serde_json::Value) -> Option<Self> {
         let text = template["spec"].to_string();
-        let spec: SpecText = serde_json::from_str(&text).ok()?;
-        spec.read(&text, spec.needs(&StatusText::default(), false), ("", &Arc::default())).ok()
+        let spec: StoredSpec = serde_json::from_str(&text).ok()?;
+        spec.read(&text, spec.needs(&StoredStatus::default(), false), ("", &Arc::default())).ok()
     }
 }
 
-fn record(metadata: &MetadataText, status: &StatusText) -> Record {
+fn record(metadata: &StoredMetadata, status: &StoredStatus) -> PodHistory {
     let all = || status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
     let finished = phase(status.phase.as_deref().unwrap_or_default()) >= Phase::Succeeded;
     let exit = |container: &ContainerStatus| {
         let end = container.state.terminated.as_ref().filter(|_| finished)?;
         Some(Exit { container: container.name.clone(), code: end.exit_code, at: end.finished_at })
     };
-    Record {
+    PodHistory {
         cost: metadata.deletion_cost().unwrap_or_default(),
         restarts: all().map(|container| i64::from(container.restart_count)).sum(),
         failures_before: metadata.index_failures().unwrap_or_default(),
@@ -104,18 +104,18 @@ fn record(metadata: &MetadataText, status: &StatusText) -> Record {
 }
 
 /// The name and the uid of a pod.
-type Who<'a> = (&'a str, &'a Arc<str>);
+type PodId<'a> = (&'a str, &'a Arc<str>);
 
 /// Most pods have volumes, and few have claims: the text of the others is not parsed.
-fn claims(volumes: &str, (pod, uid): Who<'_>) -> Result<Vec<ClaimUse>, serde_json::Error> {
+fn claims(volumes: &str, (pod, uid): PodId<'_>) -> Result<Vec<ClaimUse>, serde_json::Error> {
     if !volumes.contains("\"persistentVolumeClaim\"") && !volumes.contains("\"ephemeral\"") {
         return Ok(Vec::new());
     }
     let volumes: Vec<serde_json::Value> = serde_json::from_str(volumes)?;
     let claim = |volume: &serde_json::Value| {
         let template = volume["ephemeral"].get("volumeClaimTemplate");
-        let made =
-            template.map(|it| Ephemeral { pod_uid: Arc::clone(uid), template: it.to_string() });
+        let made = template
+            .map(|it| EphemeralClaim { pod_uid: Arc::clone(uid), template: it.to_string() });
         Some(ClaimUse { name: storage::claim_name(pod, volume)?, made })
     };
     let mut claims: Vec<ClaimUse> = volumes.iter().filter_map(claim).collect();
@@ -136,7 +136,7 @@ fn phase(text: &str) -> Phase {
 }
 
 /// Whether a pod is ready, with the time if that is known, and why it is on no node.
-fn judge(conditions: Vec<Condition<'_>>) -> (Option<Option<Timestamp>>, Option<Refusal>) {
+fn judge(conditions: Vec<Condition<'_>>) -> (Option<Option<Timestamp>>, Option<Unschedulable>) {
     let (mut ready, mut refusal) = (None, None);
     for condition in conditions {
         match (&*condition.kind, &*condition.status) {
@@ -144,7 +144,7 @@ fn judge(conditions: Vec<Condition<'_>>) -> (Option<Option<Timestamp>>, Option<R
             ("PodScheduled", "False") => {
                 let reason = condition.reason.unwrap_or_default();
                 let message = condition.message.unwrap_or_default();
-                refusal = Some(Refusal { reason, message, nominated: None });
+                refusal = Some(Unschedulable { reason, message, nominated: None });
             }
             _ => {}
         }
@@ -160,17 +160,17 @@ fn addresses(one: Option<String>, all: Option<Vec<PodIp>>) -> Vec<String> {
 /// The stored form, as far as it is read.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Text {
+struct StoredPod {
     #[serde(default)]
-    metadata: MetadataText,
-    spec: Option<SpecText>,
-    status: Option<StatusText>,
+    metadata: StoredMetadata,
+    spec: Option<StoredSpec>,
+    status: Option<StoredStatus>,
 }
 
 /// As the API has it, with as many fields.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct SpecText {
+struct StoredSpec {
     node_name: Option<String>,
     hostname: Option<String>,
     subdomain: Option<String>,
@@ -203,7 +203,7 @@ struct Requirements {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct StatusText {
+struct StoredStatus {
     phase: Option<String>,
     nominated_node_name: Option<String>,
     #[serde(rename = "podIP")]
@@ -253,9 +253,14 @@ struct Condition<'a> {
     last_transition_time: Option<Timestamp>,
 }
 
-impl SpecText {
+impl StoredSpec {
     /// `text` is what it was read from.
-    fn read(&self, text: &str, needs: Needs, pod: Who<'_>) -> Result<Spec, serde_json::Error> {
+    fn read(
+        &self,
+        text: &str,
+        needs: PodRequests,
+        pod: PodId<'_>,
+    ) -> Result<Spec, serde_json::Error> {
         let [affinity, tolerations, spread, volumes] =
             pick(text, ["affinity", "tolerations", "topologySpreadConstraints", "volumes"]);
         let scheduler = self.scheduler_name.as_deref().filter(|name| *name != scheduler::NAME);
@@ -266,9 +271,9 @@ impl SpecText {
             gated: self.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
             needs,
             node_selector: self.node_selector.clone().unwrap_or_default(),
-            affinity: Verbatim::read(affinity)?,
-            tolerations: Verbatim::read(tolerations)?,
-            spread: Verbatim::read(spread)?,
+            affinity: RawJson::read(affinity)?,
+            tolerations: RawJson::read(tolerations)?,
+            spread: RawJson::read(spread)?,
             ports: self.ports(),
             containers: self.lasting().map(Container::lasting).collect(),
             claims: claims(volumes.unwrap_or_default(), pod)?,
@@ -276,7 +281,7 @@ impl SpecText {
     }
 
     /// While it is resized, a container takes the most of what it has, was granted, and can hope to get.
-    fn needs(&self, status: &StatusText, is_infeasible: bool) -> Needs {
+    fn needs(&self, status: &StoredStatus, is_infeasible: bool) -> PodRequests {
         let takes = |container: &Container,
                      statuses: Option<&Vec<ContainerStatus>>,
                      index: usize| {
@@ -292,18 +297,20 @@ impl SpecText {
             most
         };
         let init = self.init_containers.iter().flatten().enumerate().map(|(index, container)| {
-            let role = if container.is_sidecar() { Role::Sidecar } else { Role::Init };
+            let role =
+                if container.is_sidecar() { ContainerRole::Sidecar } else { ContainerRole::Init };
             (role, takes(container, status.init_container_statuses.as_ref(), index))
         });
         let main = self.containers.iter().flatten().enumerate();
-        let main = main
-            .map(|(index, it)| (Role::Main, takes(it, status.container_statuses.as_ref(), index)));
+        let main = main.map(|(index, it)| {
+            (ContainerRole::Main, takes(it, status.container_statuses.as_ref(), index))
+        });
         let overhead = self.overhead.as_ref().map(Resources::from).unwrap_or_default();
         let requests = reserved(init.chain(main), &requests(self.resources.as_ref()), &overhead);
         let on_host = self.host_network == Some(true);
         let all = self.init_containers.iter().chain(&self.containers).flatten();
         let host_ports = all.flat_map(Container::ports).filter_map(|port| host_port(port, on_host));
-        Needs { requests, host_ports: host_ports.collect() }
+        PodRequests { requests, host_ports: host_ports.collect() }
     }
 
     /// Containers, and then sidecars.
@@ -328,9 +335,9 @@ impl SpecText {
 }
 
 impl Container {
-    fn lasting(&self) -> Lasting {
+    fn lasting(&self) -> LongRunningContainer {
         let [name, image] = [&self.name, &self.image].map(|it| it.clone().unwrap_or_default());
-        Lasting { name, image, requests: self.requests() }
+        LongRunningContainer { name, image, requests: self.requests() }
     }
 
     fn is_sidecar(&self) -> bool {

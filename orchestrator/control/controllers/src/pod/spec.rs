@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use podium_pod_lifecycle::resources::{Needs, Resources};
+use podium_pod_lifecycle::resources::{PodRequests, Resources};
 use podium_types::k8s::api::core::v1::{
     Affinity, PodAffinityTerm, Toleration, TopologySpreadConstraint,
 };
@@ -24,19 +24,19 @@ pub struct Spec {
     /// Whether somebody still has to allow that it is placed.
     pub gated: bool,
     /// What it takes of its node.
-    pub needs: Needs,
+    pub needs: PodRequests,
     /// The labels that its node must have.
     pub node_selector: Labels,
     /// What else it wants of its node, and of other pods there.
-    pub affinity: Verbatim<Affinity>,
+    pub affinity: RawJson<Affinity>,
     /// The taints that it bears.
-    pub tolerations: Verbatim<Vec<Toleration>>,
+    pub tolerations: RawJson<Vec<Toleration>>,
     /// Over what it is to be spread.
-    pub spread: Verbatim<Vec<TopologySpreadConstraint>>,
+    pub spread: RawJson<Vec<TopologySpreadConstraint>>,
     /// Its ports that have names.
     pub ports: Vec<Port>,
     /// Its containers and sidecars.
-    pub containers: Vec<Lasting>,
+    pub containers: Vec<LongRunningContainer>,
     /// Its claims, each once.
     pub claims: Vec<ClaimUse>,
 }
@@ -47,12 +47,12 @@ pub struct ClaimUse {
     /// Its name, in the pod's namespace.
     pub name: String,
     /// If it is made for the pod.
-    pub made: Option<Ephemeral>,
+    pub made: Option<EphemeralClaim>,
 }
 
 /// A claim that lives as long as its pod.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ephemeral {
+pub struct EphemeralClaim {
     /// Who owns it.
     pub pod_uid: Arc<str>,
     /// What it is made from, in JSON.
@@ -61,7 +61,7 @@ pub struct Ephemeral {
 
 /// A container that runs as long as its pod.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Lasting {
+pub struct LongRunningContainer {
     /// Its name.
     pub name: String,
     /// Its image, as the user wrote it.
@@ -94,12 +94,12 @@ pub struct Port {
 /// A part of an object that is compared by its text. Objects are stored as canonical JSON, so what is equal has equal text; the
 /// API's types have an order of neither kind.
 #[derive(Debug, Clone, Default)]
-pub struct Verbatim<T> {
+pub struct RawJson<T> {
     text: Option<Box<str>>,
     value: T,
 }
 
-impl<T: Default + DeserializeOwned> Verbatim<T> {
+impl<T: Default + DeserializeOwned> RawJson<T> {
     /// Absent and null are the default.
     pub(super) fn read(text: Option<&str>) -> Result<Self, serde_json::Error> {
         let Some(text) = text else {
@@ -109,7 +109,7 @@ impl<T: Default + DeserializeOwned> Verbatim<T> {
     }
 }
 
-impl<T> Deref for Verbatim<T> {
+impl<T> Deref for RawJson<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -117,21 +117,21 @@ impl<T> Deref for Verbatim<T> {
     }
 }
 
-impl<T> PartialEq for Verbatim<T> {
+impl<T> PartialEq for RawJson<T> {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text
     }
 }
 
-impl<T> Eq for Verbatim<T> {}
+impl<T> Eq for RawJson<T> {}
 
-impl<T> PartialOrd for Verbatim<T> {
+impl<T> PartialOrd for RawJson<T> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T> Ord for Verbatim<T> {
+impl<T> Ord for RawJson<T> {
     fn cmp(&self, other: &Self) -> Ordering {
         self.text.cmp(&other.text)
     }

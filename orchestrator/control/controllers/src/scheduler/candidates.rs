@@ -7,18 +7,18 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use podium_pod_lifecycle::resources::{Needs, Usage};
+use podium_pod_lifecycle::resources::{PodRequests, Usage};
 
-use super::shares::Shares;
-use super::volumes::Promises;
-use crate::bugs::{self, Bug};
-use crate::pod::{Likeness, Pod};
-use crate::world::{NodeBook, NodeId, Tally, World};
+use super::fair_share::FairShares;
+use super::volume_binding::AssumedBindings;
+use crate::cache::{Cache, NodeId, NodeInfo, PodCounts};
+use crate::planted_bugs::{self, Bug};
+use crate::pod::{Pod, PodClass};
 
 /// One node.
 #[derive(Clone)]
 pub(super) struct Candidate<'a> {
-    pub(super) book: &'a NodeBook,
+    pub(super) book: &'a NodeInfo,
     /// What is taken, once this pass has taken some.
     usage: Option<Box<Usage>>,
 }
@@ -34,7 +34,7 @@ impl Candidate<'_> {
     }
 
     /// Whether a pod that needs this fits beside what is there.
-    pub(super) fn fits(&self, needs: &Needs) -> bool {
+    pub(super) fn fits(&self, needs: &PodRequests) -> bool {
         let (usage, offered) = (self.usage(), &self.book.allocatable);
         let pods = i64::try_from(usage.pods).unwrap_or(i64::MAX);
         pods < offered.pods()
@@ -43,7 +43,7 @@ impl Candidate<'_> {
     }
 
     /// Whether a port of the node that it needs is another pod's.
-    pub(super) fn port_taken(&self, needs: &Needs) -> bool {
+    pub(super) fn port_taken(&self, needs: &PodRequests) -> bool {
         let taken = &self.usage().host_ports;
         needs.host_ports.iter().any(|port| taken.keys().any(|taken| taken.conflicts(port)))
     }
@@ -51,25 +51,25 @@ impl Candidate<'_> {
 
 /// All of them.
 pub(super) struct Candidates<'a> {
-    pub(super) world: &'a World,
+    pub(super) world: &'a Cache,
     pub(super) nodes: Vec<Candidate<'a>>,
     /// Where each node of the world's books stands in `nodes`.
     places: Vec<Option<u32>>,
     /// How many pods of each likeness this pass has placed, by the places of their nodes.
-    placed: BTreeMap<Arc<Likeness>, BTreeMap<usize, usize>>,
+    placed: BTreeMap<Arc<PodClass>, BTreeMap<usize, usize>>,
     /// The same pods one by one, each with the place of its node.
     pub(super) arrivals: Vec<(&'a Pod, usize)>,
-    pub(super) shares: Shares<'a>,
-    pub(super) promises: Promises<'a>,
+    pub(super) shares: FairShares<'a>,
+    pub(super) promises: AssumedBindings<'a>,
     /// How many nodes and pods have been looked at: the work of the pass.
     asked: Cell<usize>,
 }
 
 impl<'a> Candidates<'a> {
-    pub(super) fn new(world: &'a World) -> Self {
+    pub(super) fn new(world: &'a Cache) -> Self {
         let mut nodes = Vec::with_capacity(world.nodes().len());
         let mut places = vec![None; world.nodes().len()];
-        let forgets = bugs::active(Bug::ForgetTerminatingPods);
+        let forgets = planted_bugs::active(Bug::ForgetTerminatingPods);
         for (id, book) in world.nodes().all() {
             places[id.index()] = u32::try_from(nodes.len()).ok();
             let mut candidate = Candidate { book, usage: None };
@@ -85,8 +85,8 @@ impl<'a> Candidates<'a> {
             places,
             placed: BTreeMap::new(),
             arrivals: Vec::new(),
-            shares: Shares::new(world),
-            promises: Promises::default(),
+            shares: FairShares::new(world),
+            promises: AssumedBindings::default(),
             asked: Cell::new(0),
         }
     }
@@ -124,16 +124,16 @@ impl<'a> Candidates<'a> {
     /// Where the pods of these tallies are, and how many in each place.
     pub(super) fn whereabouts<'t>(
         &self,
-        tallies: impl Iterator<Item = &'t Tally>,
+        tallies: impl Iterator<Item = &'t PodCounts>,
     ) -> impl Iterator<Item = (usize, usize)> {
-        let nodes = tallies.flat_map(Tally::nodes);
+        let nodes = tallies.flat_map(PodCounts::nodes);
         nodes.filter_map(|(id, pods)| Some((self.place_of(id)?, pods)))
     }
 
     /// The same for the pods that this pass has placed.
     pub(super) fn placed(
         &self,
-        like: impl Fn(&Likeness) -> bool,
+        like: impl Fn(&PodClass) -> bool,
     ) -> impl Iterator<Item = (usize, usize)> {
         let placed = self.placed.iter().filter(move |(likeness, _)| like(likeness));
         placed.flat_map(|(_, nodes)| nodes.iter().map(|(node, pods)| (*node, *pods)))

@@ -7,11 +7,11 @@
 //!        └─────────── Resting ◄── told why ◄── Failed ◄───────┘
 //! ```
 //!
-//! A pass says what to ask ([`Errands`]), the surroundings ask, and the [`Answer`] is in the world for the next pass. Nothing of it is
+//! A pass says what to ask ([`ExtenderWork`]), the surroundings ask, and the [`ExtenderResponse`] is in the world for the next pass. Nothing of it is
 //! stored: another leader asks again.
 //!
 //! Extenders keep books of their own, so they hear of the next pod when the last is bound, as in Kubernetes. Only pods that need the same
-//! extenders wait for each other (a [`Lane`]), and the one that is asked about keeps room on a node meanwhile.
+//! extenders wait for each other (a [`ExtenderChain`]), and the one that is asked about keeps room on a node meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,27 +25,27 @@ const BINDING_TIME: Duration = Duration::from_secs(10);
 
 /// Some extenders of one generation of a profile.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Lane {
+pub struct ExtenderChain {
     pub(super) profile: (Arc<str>, Option<i64>),
     pub(super) extenders: Vec<usize>,
 }
 
 /// What the surroundings have to ask.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question {
+pub struct ExtenderRequest {
     /// The pod.
     pub pod: ObjectKey,
     /// Of the pod.
     pub uid: Arc<str>,
     /// Where it waits.
-    pub lane: Lane,
+    pub lane: ExtenderChain,
     /// Whom, and what.
-    pub task: Task,
+    pub task: ExtenderVerb,
 }
 
 /// What is wanted of extenders.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Task {
+pub enum ExtenderVerb {
     /// To filter and to prioritize.
     Advise {
         /// In their order.
@@ -64,20 +64,20 @@ pub enum Task {
 
 /// What has come of a question.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct ExtenderResponse {
     uid: Arc<str>,
-    lane: Lane,
+    lane: ExtenderChain,
     outcome: Outcome,
 }
 
 /// What extenders have said.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// To [`Task::Advise`].
-    Advised(Advice),
-    /// To [`Task::Bind`]: that is done.
+    /// To [`ExtenderVerb::Advise`].
+    Advised(ExtenderScores),
+    /// To [`ExtenderVerb::Bind`]: that is done.
     Bound,
-    /// To [`Task::Bind`]: it has failed, and may be done without.
+    /// To [`ExtenderVerb::Bind`]: it has failed, and may be done without.
     Ignored,
     /// One has failed that is needed; why, for the pod's user.
     Failed(String),
@@ -85,26 +85,26 @@ pub enum Outcome {
 
 /// What they think of the nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Advice {
+pub struct ExtenderScores {
     /// Those that all let pass, with their points times the weights.
     pub nodes: BTreeMap<Arc<str>, i64>,
     /// Why not the others, and for how many.
     pub reasons: BTreeMap<String, usize>,
 }
 
-impl Question {
+impl ExtenderRequest {
     /// The answer to it.
     #[must_use]
-    pub fn answer(self, outcome: Outcome) -> Answer {
-        Answer { uid: self.uid, lane: self.lane, outcome }
+    pub fn answer(self, outcome: Outcome) -> ExtenderResponse {
+        ExtenderResponse { uid: self.uid, lane: self.lane, outcome }
     }
 }
 
 /// One pod that extenders have been asked about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Case {
+pub(crate) struct ExtenderPod {
     pub(super) pod: Arc<ObjectKey>,
-    pub(super) lane: Lane,
+    pub(super) lane: ExtenderChain,
     /// Where room is kept for it.
     pub(super) node: Arc<str>,
     /// How often it has come to nothing.
@@ -116,7 +116,7 @@ pub(crate) struct Case {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Stage {
     Asking,
-    Advised(Advice),
+    Advised(ExtenderScores),
     Placed,
     Binding,
     /// Its extender has not bound it, and need not.
@@ -132,19 +132,19 @@ pub(super) enum Stage {
 
 /// What a plan wants beside its steps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Errands {
+pub struct ExtenderWork {
     /// What becomes of cases, by the uids of their pods; `None` forgets one.
-    pub(super) cases: Vec<(Arc<str>, Option<Case>)>,
-    pub(super) questions: Vec<Question>,
+    pub(super) cases: Vec<(Arc<str>, Option<ExtenderPod>)>,
+    pub(super) questions: Vec<ExtenderRequest>,
 }
 
 /// All cases, by the uids of their pods.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Cases(pub(super) BTreeMap<Arc<str>, Case>);
+pub(crate) struct ExtenderPods(pub(super) BTreeMap<Arc<str>, ExtenderPod>);
 
-impl Cases {
+impl ExtenderPods {
     /// Notes what a plan has decided, and gives what is to be asked.
-    pub(crate) fn note(&mut self, errands: Errands) -> Vec<Question> {
+    pub(crate) fn note(&mut self, errands: ExtenderWork) -> Vec<ExtenderRequest> {
         for (uid, case) in errands.cases {
             match case {
                 Some(case) => self.0.insert(uid, case),
@@ -155,7 +155,7 @@ impl Cases {
     }
 
     /// Takes in an answer, unless the pod has gone on to other extenders.
-    pub(crate) fn hear(&mut self, answer: Answer, now: Duration) {
+    pub(crate) fn hear(&mut self, answer: ExtenderResponse, now: Duration) {
         let Some(case) = self.0.get_mut(&answer.uid).filter(|it| it.lane == answer.lane) else {
             return;
         };

@@ -8,12 +8,12 @@ use std::borrow::Cow;
 use podium_types::k8s::api::core::v1::{Node, Taint, Toleration};
 
 use super::candidates::Candidate;
-use super::selector;
+use super::node_affinity;
+use crate::cache::NodeInfo;
 use crate::node_lifecycle::condition;
 use crate::node_lifecycle::taint::{self, NOT_READY, UNSCHEDULABLE};
 use crate::pod::Spec;
-use crate::world::NodeBook;
-use podium_pod_lifecycle::resources::Needs;
+use podium_pod_lifecycle::resources::PodRequests;
 
 /// For people; as many nodes have it as it counts.
 pub(super) type Reason = Cow<'static, str>;
@@ -22,18 +22,18 @@ pub(super) type Reason = Cow<'static, str>;
 pub(super) const UNWANTED: &str = "node(s) didn't match Pod's node affinity/selector";
 
 /// Why a node is out for a pod, whatever else runs there; `None` if it is not.
-pub(super) fn by_node(spec: &Spec, book: &NodeBook) -> Option<Reason> {
+pub(super) fn by_node(spec: &Spec, book: &NodeInfo) -> Option<Reason> {
     let Some(node) = &book.node else { return Some("node(s) were not ready".into()) };
     // Most nodes are open to all, and thousands are asked.
     let by_state = if book.open { None } else { by_state(&spec.tolerations, node) };
     by_state.or_else(|| {
-        let wanted = selector::wants(spec, node);
+        let wanted = node_affinity::wants(spec, node);
         (!wanted).then(|| UNWANTED.into())
     })
 }
 
 /// Whether nothing about a node itself keeps a pod off it.
-pub(crate) fn admits(spec: &Spec, book: &NodeBook) -> bool {
+pub(crate) fn admits(spec: &Spec, book: &NodeInfo) -> bool {
     by_node(spec, book).is_none()
 }
 
@@ -53,13 +53,13 @@ fn by_state(tolerations: &[Toleration], node: &Node) -> Option<Reason> {
 }
 
 /// What a pod needs of a node, with the words for each lack of it: they are made once, and thousands of nodes are asked.
-pub(super) struct Wants<'a> {
-    needs: &'a Needs,
+pub(super) struct PodRequirements<'a> {
+    needs: &'a PodRequests,
     amounts: Vec<(&'a str, i64, String)>,
 }
 
-impl<'a> Wants<'a> {
-    pub(super) fn of(needs: &'a Needs) -> Self {
+impl<'a> PodRequirements<'a> {
+    pub(super) fn of(needs: &'a PodRequests) -> Self {
         let worded = |(resource, amount)| (resource, amount, format!("Insufficient {resource}"));
         Self { needs, amounts: needs.requests.iter().map(worded).collect() }
     }

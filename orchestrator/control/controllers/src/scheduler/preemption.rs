@@ -9,13 +9,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use podium_pod_lifecycle::resources::Needs;
+use podium_pod_lifecycle::resources::PodRequests;
 use podium_types::ObjectKey;
 
 use super::candidates::Candidates;
-use super::group::Group;
-use crate::bugs::{self, Bug};
-use crate::disruption::Allowance;
+use super::pod_group::PodGroup;
+use crate::disruption::EvictionBudget;
+use crate::planted_bugs::{self, Bug};
 use crate::pod::Pod;
 
 /// Each looks at all pods of the cluster. What they evict brings on another pass.
@@ -26,14 +26,14 @@ const MOST_IN_VAIN: usize = 64;
 /// What one pass has decided.
 #[derive(Default)]
 pub(super) struct Preemption<'a> {
-    allowance: Allowance<'a>,
+    allowance: EvictionBudget<'a>,
     evicted: BTreeSet<&'a ObjectKey>,
     searches: usize,
     in_vain: usize,
 }
 
 /// A candidate that has room when these pods, and those that are ending, are gone.
-pub(super) struct Room<'a> {
+pub(super) struct PreemptionCandidate<'a> {
     pub(super) node: usize,
     /// The most important first.
     pub(super) victims: Vec<&'a Pod>,
@@ -49,9 +49,9 @@ impl<'a> Preemption<'a> {
     pub(super) fn make_room(
         &mut self,
         candidates: &Candidates<'a>,
-        group: &Group<'_>,
+        group: &PodGroup<'_>,
         pod: &Pod,
-    ) -> Option<Room<'a>> {
+    ) -> Option<PreemptionCandidate<'a>> {
         let has_lesser = outranks(pod, candidates.world.nodes().lowest_priority()?);
         let is_tenant = candidates.shares.of(&pod.key.namespace).is_some();
         if !pod.spec.preempts || !(has_lesser || is_tenant) {
@@ -66,7 +66,7 @@ impl<'a> Preemption<'a> {
         if let Some(room) = nominated.and_then(on).filter(|room| room.victims.is_empty()) {
             return Some(room);
         }
-        let harm = |room: &Room<'_>| {
+        let harm = |room: &PreemptionCandidate<'_>| {
             (room.victims.first().map(|it| standing(candidates, it)), room.victims.len())
         };
         let nodes = if self.in_vain < MOST_IN_VAIN { group.among.clone() } else { 0..0 };
@@ -86,8 +86,8 @@ impl<'a> Preemption<'a> {
         candidates: &Candidates<'a>,
         node: usize,
         pod: &Pod,
-        needs: &Needs,
-    ) -> Option<Room<'a>> {
+        needs: &PodRequests,
+    ) -> Option<PreemptionCandidate<'a>> {
         let (mut candidate, mut allowance) =
             (candidates.nodes[node].clone(), self.allowance.clone());
         let shares = &candidates.shares;
@@ -95,7 +95,7 @@ impl<'a> Preemption<'a> {
         let is_rival = |it: &Pod| {
             let are_equals =
                 it.spec.priority == pod.spec.priority && is_tenant(it) && is_tenant(pod);
-            are_equals && it.is_movable() && !bugs::active(Bug::KeepWhatWasLent)
+            are_equals && it.is_movable() && !planted_bugs::active(Bug::KeepWhatWasLent)
         };
         let there = candidate.book.pods().filter(|it| !it.finished());
         let lesser = there.filter(|it| outranks(pod, it.spec.priority) || is_rival(it));
@@ -127,7 +127,7 @@ impl<'a> Preemption<'a> {
             }
             goes
         });
-        Some(Room { node, victims })
+        Some(PreemptionCandidate { node, victims })
     }
 }
 
@@ -138,5 +138,5 @@ fn standing(candidates: &Candidates<'_>, pod: &Pod) -> (i32, Reverse<Option<i128
 
 fn outranks(pod: &Pod, priority: i32) -> bool {
     pod.spec.priority > priority
-        || (pod.spec.priority == priority && bugs::active(Bug::PreemptEquals))
+        || (pod.spec.priority == priority && planted_bugs::active(Bug::PreemptEquals))
 }

@@ -2,17 +2,17 @@
 
 use std::borrow::Cow;
 
-use podium_pod_lifecycle::resources::Needs;
+use podium_pod_lifecycle::resources::PodRequests;
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::scheduler_profile::{
     Extender, MOST_ALLOCATED, SchedulerProfile, Weights,
 };
 
-use super::extenders::Lane;
+use super::extenders::ExtenderChain;
 use super::{NAME, PACKING};
+use crate::cache::Cache;
 use crate::object::{Object, Typed};
 use crate::pod::Spec;
-use crate::world::World;
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
@@ -26,12 +26,12 @@ pub(super) struct Profile<'a> {
 
 impl<'a> Profile<'a> {
     /// `None` if such pods are another scheduler's business.
-    pub(super) fn of(world: &'a World, spec: &Spec) -> Option<Self> {
+    pub(super) fn of(world: &'a Cache, spec: &Spec) -> Option<Self> {
         Self::named(world, &spec.scheduler)
     }
 
     /// The same by their `schedulerName`, which may be empty.
-    pub(super) fn named(world: &'a World, name: &str) -> Option<Self> {
+    pub(super) fn named(world: &'a Cache, name: &str) -> Option<Self> {
         let name = if name.is_empty() { NAME } else { name };
         let key = ObjectKey::new(SchedulerProfile::RESOURCE, "", name);
         let Some((object, profile)) = world.whole::<SchedulerProfile>(&key) else {
@@ -57,15 +57,15 @@ impl<'a> Profile<'a> {
     }
 
     /// Where such a pod waits for them; `None` if it needs none.
-    pub(super) fn lane(&self, spec: &Spec) -> Option<Lane> {
+    pub(super) fn lane(&self, spec: &Spec) -> Option<ExtenderChain> {
         let object = self.object?;
         let extenders: Vec<usize> = self.extenders(spec).map(|(place, _)| place).collect();
         let profile = (object.metadata.uid.clone(), object.metadata.generation);
-        (!extenders.is_empty()).then_some(Lane { profile, extenders })
+        (!extenders.is_empty()).then_some(ExtenderChain { profile, extenders })
     }
 
     /// What a node must have free for such a pod, without what only extenders count.
-    pub(super) fn needs<'s>(&self, spec: &'s Spec) -> Cow<'s, Needs> {
+    pub(super) fn needs<'s>(&self, spec: &'s Spec) -> Cow<'s, PodRequests> {
         let mut needs = Cow::Borrowed(&spec.needs);
         let managed = self.extenders.iter().flat_map(|extender| &extender.managed_resources);
         for resource in managed.filter(|it| it.ignored_by_scheduler) {

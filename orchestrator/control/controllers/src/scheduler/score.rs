@@ -5,7 +5,7 @@
 
 use super::candidates::Candidate;
 use super::profile::Profile;
-use super::{filter, selector};
+use super::{filter, node_affinity};
 use crate::pod::Spec;
 use podium_pod_lifecycle::resources::Resources;
 
@@ -33,7 +33,7 @@ pub(super) fn of_node(profile: &Profile<'_>, spec: &Spec, candidate: &Candidate<
     } else {
         i64::try_from(filter::discouraging_taints(&spec.tolerations, node)).unwrap_or(FULL)
     };
-    let preferred = selector::preference(spec, node).clamp(-STRONGEST, STRONGEST);
+    let preferred = node_affinity::preference(spec, node).clamp(-STRONGEST, STRONGEST);
     let room = room(candidate, &spec.needs.requests);
     let weights = &profile.weights;
     weights.taints * (FULL / (1 + taints))

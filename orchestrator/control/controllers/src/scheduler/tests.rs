@@ -8,9 +8,9 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::candidates::Candidates;
-use super::group::Group;
+use super::pod_group::PodGroup;
+use crate::cache::{Cache, ObjectEvent};
 use crate::pod::Pod;
-use crate::world::{ObjectEvent, World};
 
 #[derive(Debug, Clone)]
 struct Machine {
@@ -74,9 +74,9 @@ fn pod(name: &str, set: &str, node: Option<&str>, constraints: &Value) -> Value 
     })
 }
 
-struct Told(World, u64);
+struct Fixture(Cache, u64);
 
-impl Told {
+impl Fixture {
     fn put(&mut self, key: ObjectKey, object: &Value) {
         self.1 += 1;
         self.0.apply(&ObjectEvent::put(key, self.1, object.to_string().as_bytes()));
@@ -89,8 +89,8 @@ impl Told {
 }
 
 /// Of so many nodes with eight processors, each with a pod of the set `a` but the one that has just come.
-fn large(nodes: usize, new: usize) -> Told {
-    let mut told = Told(World::new(), 0);
+fn large(nodes: usize, new: usize) -> Fixture {
+    let mut told = Fixture(Cache::new(), 0);
     for index in 0..nodes {
         let (name, zone) = (format!("n{index:05}"), u8::try_from(3 * index / nodes).ok());
         let machine = Machine { zone, rack: 0, cpu: 8, discourages: false, pods: 0 };
@@ -103,11 +103,11 @@ fn large(nodes: usize, new: usize) -> Told {
 }
 
 /// The nodes that so many pods like this get, and how many nodes and pods were looked at for that.
-fn placed(told: &mut Told, pod: &Value, count: usize) -> (Vec<usize>, usize) {
+fn placed(told: &mut Fixture, pod: &Value, count: usize) -> (Vec<usize>, usize) {
     told.put(ObjectKey::new(resources::PODS, "default", "next"), pod);
     let pod = told.0.named::<Pod>("default", "next").expect("there");
     let mut candidates = Candidates::new(&told.0);
-    let mut group = Group::new(&candidates, &pod.likeness, &pod.spec);
+    let mut group = PodGroup::new(&candidates, &pod.likeness, &pod.spec);
     let mut nodes = Vec::new();
     for left in (1..=count).rev() {
         let Some(node) = group.choose(&candidates, left) else { break };
@@ -150,7 +150,7 @@ fn a_few_pods_cost_a_few_nodes_however_many_there_are_and_miss_none_that_alone_w
 #[test]
 fn pods_that_fit_nowhere_do_not_starve_those_behind_them() {
     let mut told = large(1_200, 0);
-    let put = |told: &mut Told, name: &str, pod: &Value| {
+    let put = |told: &mut Fixture, name: &str, pod: &Value| {
         told.put(ObjectKey::new(resources::PODS, "default", name), pod);
     };
     let huge = |name: &str, cpu: usize| {
@@ -173,7 +173,7 @@ fn pods_that_fit_nowhere_do_not_starve_those_behind_them() {
     }
     (0..50).for_each(|number| told.pod(&format!("c{number}"), "b", None, &json!([])));
     let now = Now { wall: jiff::Timestamp::UNIX_EPOCH, monotonic: Duration::ZERO };
-    let steps = super::pass::plan(&told.0, now).steps;
+    let steps = super::cycle::plan(&told.0, now).steps;
     assert!(matches!(steps.last(), Some(Step::Bind { pods }) if pods.len() == 50));
     assert_eq!(steps.len(), 1_001);
 }
@@ -189,7 +189,7 @@ proptest! {
         asked in [constraints(), constraints()],
         turns in prop::collection::vec(0..2_usize, 1..80),
     ) {
-        let mut told = Told(World::new(), 0);
+        let mut told = Fixture(Cache::new(), 0);
         for (index, machine) in machines.iter().enumerate() {
             let name = format!("n{index:02}");
             told.put(ObjectKey::new(resources::NODES, "", name.clone()), &node(&name, machine));
@@ -203,7 +203,7 @@ proptest! {
         let world = told.0;
         let pods = ["a", "b"].map(|name| world.named::<Pod>("default", name).expect("there"));
         let mut candidates = Candidates::new(&world);
-        let mut groups = pods.map(|pod| Group::new(&candidates, &pod.likeness, &pod.spec));
+        let mut groups = pods.map(|pod| PodGroup::new(&candidates, &pod.likeness, &pod.spec));
         for turn in turns {
             let best = groups[turn].choose(&candidates, usize::MAX);
             prop_assert_eq!(best, groups[turn].scan(&candidates));
@@ -213,7 +213,7 @@ proptest! {
                 group.placed(&candidates, pods[turn], node);
             }
             // Who comes later sees the same.
-            let late = Group::new(&candidates, &pods[turn].likeness, &pods[turn].spec);
+            let late = PodGroup::new(&candidates, &pods[turn].likeness, &pods[turn].spec);
             prop_assert_eq!(late.scan(&candidates), groups[turn].scan(&candidates));
         }
     }

@@ -17,13 +17,13 @@ use podium_types::storage::{
 use podium_types::{Now, ObjectKey, Severity, Step};
 use serde_json::json;
 
-use super::{Claim, Class, Link, Volume, Word, claims_of, is_off, tell, users};
+use super::{Claim, Class, EventMessage, IndexKey, Volume, claims_of, is_off, tell, users};
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
-use crate::disks;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::Pod;
-use crate::world::{Change, World};
+use crate::volume_drivers;
 
 pub(super) const COMPONENT: &str = "persistentvolume-controller";
 
@@ -36,7 +36,7 @@ impl Controller for Binder {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let (resource, name) = (&change.key.resource, || change.key.name.clone());
         if *resource == Claim::RESOURCE {
             return vec![(*change.key).clone()];
@@ -47,13 +47,13 @@ impl Controller for Binder {
         }
         let (mut keys, mut links) = (Vec::new(), Vec::new());
         if *resource == Class::RESOURCE {
-            links = vec![Link::Unbound(name()), Link::Unbound(String::new())];
+            links = vec![IndexKey::Unbound(name()), IndexKey::Unbound(String::new())];
         } else if *resource == Node::RESOURCE && is_off(change.after::<Node>().map(|it| &**it)) {
-            links.push(Link::Selected(name()));
+            links.push(IndexKey::Selected(name()));
         } else if *resource == Volume::RESOURCE {
-            links.push(Link::Names(name()));
+            links.push(IndexKey::Names(name()));
             let free = change.after::<Volume>().filter(|volume| volume.kept_for.is_none());
-            links.extend(free.map(|volume| Link::Unbound(volume.shape.class.clone())));
+            links.extend(free.map(|volume| IndexKey::Unbound(volume.shape.class.clone())));
             keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.kept_for.clone()?.0)));
         }
         let claims = links.iter().flat_map(|link| world.linked::<Claim>(link));
@@ -61,26 +61,27 @@ impl Controller for Binder {
         keys
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some(claim) = world.get::<Claim>(key) else { return Plan::nothing() };
         let next = match &claim.volume {
-            None if claim.head.terminating => Next::Rest,
+            None if claim.head.terminating => BindAction::Rest,
             None => find(world, claim, now),
             Some(name) => keep(world, claim, name),
         };
         match next {
-            Next::Write(step) => Plan::of(vec![step]),
-            Next::Tell(word) => tell(world, key, COMPONENT, word),
-            Next::Wait(time) => Plan::wait(time),
-            Next::Rest => Plan::nothing(),
+            BindAction::Write(step) => Plan::of(vec![step]),
+            BindAction::Tell(word) => tell(world, key, COMPONENT, word),
+            BindAction::Wait(time) => Plan::wait(time),
+            BindAction::Rest => Plan::nothing(),
         }
     }
 
     /// Claims that choose among the same volumes do so one after the other: at once, all would choose the same.
-    fn family(&self, world: &World, key: &ObjectKey) -> ObjectKey {
+    fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
         let class =
             world.get::<Claim>(key).filter(|it| it.volume.is_none()).map(|it| &it.shape.class);
-        match class.filter(|it| world.linked::<Volume>(&Link::Free((*it).clone())).next().is_some())
+        match class
+            .filter(|it| world.linked::<Volume>(&IndexKey::Free((*it).clone())).next().is_some())
         {
             Some(class) => ObjectKey::new(Class::RESOURCE, "", class),
             None => key.clone(),
@@ -88,15 +89,15 @@ impl Controller for Binder {
     }
 }
 
-enum Next {
+enum BindAction {
     Write(Step),
-    Tell(Word),
+    Tell(EventMessage),
     Wait(Duration),
     Rest,
 }
 
 /// For a claim that names no volume.
-fn find(world: &World, claim: &Claim, now: Now) -> Next {
+fn find(world: &Cache, claim: &Claim, now: Now) -> BindAction {
     let class = claim.class(world);
     let free = || match host(world, claim) {
         _ if class.is_none_or(|it| !it.waits) => claim.offers(world).first().copied(),
@@ -105,9 +106,9 @@ fn find(world: &World, claim: &Claim, now: Now) -> Next {
     };
     if let Some(volume) = claim.reserved(world).or_else(free) {
         if !volume.has_met(claim) {
-            return Next::Write(volume.give_to(claim));
+            return BindAction::Write(volume.give_to(claim));
         }
-        return Next::Write(claim.head.patch(
+        return BindAction::Write(claim.head.patch(
             None,
             json!({
                 "metadata": {"annotations": {BIND_COMPLETED: "yes", BOUND_BY_CONTROLLER: "yes"}},
@@ -116,55 +117,60 @@ fn find(world: &World, claim: &Claim, now: Now) -> Next {
         ));
     }
     if let Some(default) = default_class(world).filter(|_| !claim.names_class) {
-        return Next::Write(claim.head.patch(None, json!({"spec": {"storageClassName": default}})));
+        return BindAction::Write(
+            claim.head.patch(None, json!({"spec": {"storageClassName": default}})),
+        );
     }
     match (class, claim.shape.class.as_str()) {
         (Some(class), _) => provision(world, claim, class, now),
         (None, "") => {
             let why = "no persistent volumes available for this claim and no storage class is set";
-            Next::Tell((Severity::Normal, "FailedBinding", why.to_owned()))
+            BindAction::Tell((Severity::Normal, "FailedBinding", why.to_owned()))
         }
         (None, name) => {
             let why = format!("storageclass.storage.k8s.io {name:?} not found");
-            Next::Tell((Severity::Warning, "ProvisioningFailed", why))
+            BindAction::Tell((Severity::Warning, "ProvisioningFailed", why))
         }
     }
 }
 
 /// The node of a pod that has not waited for the claim to be bound, and its name.
-fn host<'a>(world: &'a World, claim: &'a Claim) -> Option<(&'a str, &'a Node)> {
+fn host<'a>(world: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a Node)> {
     let pods = users(world, claim).filter(|pod| pod.active());
     let mut nodes = pods.filter_map(|pod| Some((&*pod.node, &**world.node(&pod.node)?)));
     nodes.find(|(_, node)| !is_off(Some(node)))
 }
 
 /// The newest of those that are marked.
-fn default_class(world: &World) -> Option<&str> {
+fn default_class(world: &Cache) -> Option<&str> {
     let marked =
         world.all::<Class>().filter_map(|(_, it)| Some((Reverse(it.default_since?), &it.name)));
     marked.min().map(|(_, name)| name.as_str())
 }
 
-fn provision(world: &World, claim: &Claim, class: &Class, now: Now) -> Next {
-    let annotate =
-        |notes| Next::Write(claim.head.patch(None, json!({"metadata": {"annotations": notes}})));
+fn provision(world: &Cache, claim: &Claim, class: &Class, now: Now) -> BindAction {
+    let annotate = |notes| {
+        BindAction::Write(claim.head.patch(None, json!({"metadata": {"annotations": notes}})))
+    };
     match &claim.provisioning.node {
         // The provisioner that would give the node back may have run on it.
         Some(node) if is_off(world.node(node).map(|it| &**it)) => {
             return annotate(json!({SELECTED_NODE: null}));
         }
         // Its driver says why.
-        None if class.waits && disks::refusal(claim, class).is_some() => return Next::Rest,
+        None if class.waits && volume_drivers::refusal(claim, class).is_some() => {
+            return BindAction::Rest;
+        }
         None if class.waits => {
             let is_served =
                 |(_, node): &(&str, &Node)| class.provisioner.is_some() && class.allows(node);
             if let Some((node, _)) = host(world, claim).filter(is_served) {
                 return claim
                     .pause(now)
-                    .map_or_else(|| Next::Write(claim.select(node, now)), Next::Wait);
+                    .map_or_else(|| BindAction::Write(claim.select(node, now)), BindAction::Wait);
             }
             let why = "waiting for first consumer to be created before binding";
-            return Next::Tell((Severity::Normal, "WaitForFirstConsumer", why.to_owned()));
+            return BindAction::Tell((Severity::Normal, "WaitForFirstConsumer", why.to_owned()));
         }
         Some(_) | None => {}
     }
@@ -174,24 +180,26 @@ fn provision(world: &World, claim: &Claim, class: &Class, now: Now) -> Next {
                 "no volume of class {} is free that would do, and nobody makes any",
                 class.name
             );
-            Next::Tell((Severity::Warning, "FailedBinding", why))
+            BindAction::Tell((Severity::Warning, "FailedBinding", why))
         }
         Some(name) if claim.provisioning.provisioner.as_ref() != Some(name) => {
             annotate(json!({PROVISIONER: name, PROVISIONER_BETA: name}))
         }
         Some(name) => {
             let why = format!("Waiting for a volume to be created by the provisioner '{name}'");
-            Next::Tell((Severity::Normal, "ExternalProvisioning", why))
+            BindAction::Tell((Severity::Normal, "ExternalProvisioning", why))
         }
     }
 }
 
 /// For a claim that names a volume, whether it wishes for it or has it.
-fn keep(world: &World, claim: &Claim, name: &str) -> Next {
+fn keep(world: &Cache, claim: &Claim, name: &str) -> BindAction {
     let denied = |lost: &'static str, why: String| match claim.phase.as_str() {
-        _ if !claim.completed => Next::Tell((Severity::Warning, "FailedBinding", why)),
-        "Lost" => Next::Tell((Severity::Warning, lost, why)),
-        _ => Next::Write(claim.head.patch(Some("status"), json!({"status": {"phase": "Lost"}}))),
+        _ if !claim.completed => BindAction::Tell((Severity::Warning, "FailedBinding", why)),
+        "Lost" => BindAction::Tell((Severity::Warning, lost, why)),
+        _ => BindAction::Write(
+            claim.head.patch(Some("status"), json!({"status": {"phase": "Lost"}})),
+        ),
     };
     let Some(volume) = world.named::<Volume>("", name) else {
         return denied("ClaimLost", format!("there is no volume {name:?}"));
@@ -209,27 +217,27 @@ fn keep(world: &World, claim: &Claim, name: &str) -> Next {
         Some(why) => {
             denied("ClaimLost", format!("Cannot bind to requested volume {name:?}: {why}"))
         }
-        None if claim.head.terminating => Next::Rest,
-        None => Next::Write(volume.give_to(claim)),
+        None if claim.head.terminating => BindAction::Rest,
+        None => BindAction::Write(volume.give_to(claim)),
     }
 }
 
 /// For a claim and a volume that name each other. From then on, size and attributes in the status are written by who changes them.
-fn complete(claim: &Claim, volume: &Volume) -> Next {
+fn complete(claim: &Claim, volume: &Volume) -> BindAction {
     if !claim.completed {
         let patch = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}});
-        return Next::Write(claim.head.patch(None, patch));
+        return BindAction::Write(claim.head.patch(None, patch));
     }
     if claim.phase != "Bound" {
         let has = &volume.shape;
-        return Next::Write(claim.head.patch(Some("status"), json!({"status": {
+        return BindAction::Write(claim.head.patch(Some("status"), json!({"status": {
             "phase": "Bound", "accessModes": has.modes, "capacity": {"storage": has.size.to_string()},
             "currentVolumeAttributesClassName": has.tuning,
         }})));
     }
     if claim.shape.size > claim.capacity.max(volume.shape.size) {
         let why = format!("waiting for the driver to grow the volume to {}", claim.shape.size);
-        return Next::Tell((Severity::Normal, "ExternalExpanding", why));
+        return BindAction::Tell((Severity::Normal, "ExternalExpanding", why));
     }
-    Next::Rest
+    BindAction::Rest
 }

@@ -1,16 +1,16 @@
 //! Claims that live as long as a pod: one for each of its volumes of the source `ephemeral`. The pod owns them, so the collector
 //! deletes them after it.
 
-use podium_types::{Notice, Now, ObjectKey, Severity, Step};
+use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
 use serde_json::{Value, json};
 
-use super::{Claim, Link};
+use super::{Claim, IndexKey};
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::{Plan, Verb};
 use crate::pod::{ClaimUse, Pod};
 use crate::workload::ownership::reference_to;
-use crate::world::{Change, World};
 
 const COMPONENT: &str = "ephemeral-volume-controller";
 
@@ -23,18 +23,18 @@ impl Controller for EphemeralClaims {
         COMPONENT
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let lacks = |pod: &Pod| missing(world, pod).next().map(|_| (*pod.key).clone());
         if change.key.resource == Claim::RESOURCE && change.after.is_none() {
             return world
-                .linked::<Pod>(&Link::Uses((*change.key).clone()))
+                .linked::<Pod>(&IndexKey::Uses((*change.key).clone()))
                 .filter_map(lacks)
                 .collect();
         }
         change.after::<Pod>().and_then(|pod| lacks(pod)).into_iter().collect()
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let Some((object, pod)) = world.whole::<Pod>(key) else { return Plan::nothing() };
         let create = |wanted: &ClaimUse| {
             let template = serde_json::from_str(&wanted.made.as_ref()?.template).ok()?;
@@ -45,13 +45,19 @@ impl Controller for EphemeralClaims {
         Plan::of(missing(world, pod).filter_map(create).collect())
     }
 
-    fn refused(&self, world: &World, key: &ObjectKey, _: Verb, message: &str) -> Option<Notice> {
+    fn refused(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        _: Verb,
+        message: &str,
+    ) -> Option<EventRecord> {
         let message = format!("the claim of an ephemeral volume is refused: {message}");
         Some(world.object(key)?.notice(COMPONENT, Severity::Warning, "FailedBinding", message))
     }
 }
 
-fn missing<'a>(world: &'a World, pod: &'a Pod) -> impl Iterator<Item = &'a ClaimUse> {
+fn missing<'a>(world: &'a Cache, pod: &'a Pod) -> impl Iterator<Item = &'a ClaimUse> {
     let made = pod.spec.claims.iter().filter(move |it| it.made.is_some() && pod.active());
     made.filter(move |it| world.named::<Claim>(&pod.key.namespace, &it.name).is_none())
 }

@@ -7,13 +7,13 @@ use podium_types::kind::resources;
 use podium_types::storage::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
 use podium_types::{Now, ObjectKey};
 
-use super::{Attachment, Claim, Link, Volume, links, users};
-use crate::bugs::{self, Bug};
-use crate::collector::remove_finalizer;
+use super::{Attachment, Claim, IndexKey, Volume, links, users};
+use crate::cache::{Cache, Change};
 use crate::controller::Controller;
-use crate::object::{Object, Typed, View};
+use crate::garbage_collector::remove_finalizer;
+use crate::object::{Object, Typed, TypedView};
 use crate::plan::Plan;
-use crate::world::{Change, World};
+use crate::planted_bugs::{self, Bug};
 
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
@@ -24,20 +24,20 @@ impl Controller for Protection {
         "storage-protection-controller"
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let named = |link| match link {
-            Link::Uses(claim) => Some(claim),
-            Link::Names(name) | Link::Attaches(name) => {
+            IndexKey::Uses(claim) => Some(claim),
+            IndexKey::Names(name) | IndexKey::Attaches(name) => {
                 Some(ObjectKey::new(Volume::RESOURCE, "", name))
             }
-            Link::Tuned(name) => {
+            IndexKey::Tuned(name) => {
                 Some(ObjectKey::new(resources::VOLUME_ATTRIBUTES_CLASSES, "", name))
             }
             _ => None,
         };
         let mut keys: Vec<_> = change.before.iter().flat_map(links).filter_map(named).collect();
         if change.key.resource == Claim::RESOURCE {
-            let kept = world.linked::<Volume>(&Link::KeptFor((*change.key).clone()));
+            let kept = world.linked::<Volume>(&IndexKey::KeptFor((*change.key).clone()));
             keys.extend(kept.map(|volume| (*volume.head.key).clone()));
         }
         keys.retain(|key| world.object(key).is_some_and(Object::terminating));
@@ -45,7 +45,7 @@ impl Controller for Protection {
         keys
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let found = world.object(key).and_then(|object| Some((object, finalizer(object)?)));
         let Some((object, finalizer)) = found else { return Plan::nothing() };
         match (object.terminating(), object.metadata.has_finalizer(finalizer)) {
@@ -60,27 +60,27 @@ impl Controller for Protection {
 
 fn finalizer(object: &Object) -> Option<&'static str> {
     match &object.view {
-        View::Claim(_) => Some(CLAIM_PROTECTION),
-        View::Volume(_) => Some(VOLUME_PROTECTION),
+        TypedView::Claim(_) => Some(CLAIM_PROTECTION),
+        TypedView::Volume(_) => Some(VOLUME_PROTECTION),
         _ => (object.key.resource == resources::VOLUME_ATTRIBUTES_CLASSES)
             .then_some(ATTRIBUTES_PROTECTION),
     }
 }
 
-fn is_in_use(world: &World, object: &Object) -> bool {
+fn is_in_use(world: &Cache, object: &Object) -> bool {
     let name = &object.key.name;
     match &object.view {
-        View::Claim(claim) => {
-            users(world, claim).next().is_some() && !bugs::active(Bug::DropClaimInUse)
+        TypedView::Claim(claim) => {
+            users(world, claim).next().is_some() && !planted_bugs::active(Bug::DropClaimInUse)
         }
-        View::Volume(volume) => {
+        TypedView::Volume(volume) => {
             let claim = volume.claim(world);
-            let mut attachments = world.linked::<Attachment>(&Link::Attaches(name.clone()));
+            let mut attachments = world.linked::<Attachment>(&IndexKey::Attaches(name.clone()));
             claim.is_some_and(|claim| claim.volume.as_ref().is_none_or(|named| named == name))
                 || attachments.any(|it| it.of_cluster(world).is_some())
         }
         _ => {
-            let link = Link::Tuned(name.clone());
+            let link = IndexKey::Tuned(name.clone());
             world.linked::<Claim>(&link).next().is_some()
                 || world.linked::<Volume>(&link).next().is_some()
         }

@@ -14,12 +14,12 @@ use podium_types::{GroupResource, Now, ObjectKey, Quantity, Step, quantity};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Link, claim_key};
-use crate::object::{Typed, View};
+use super::{IndexKey, claim_key};
+use crate::cache::Cache;
+use crate::object::{Typed, TypedView};
 use crate::pod::{ClaimUse, rest_of};
-use crate::scheduler::selector;
+use crate::scheduler::node_affinity;
 use crate::selector::{Labels, selects};
-use crate::world::World;
 
 /// On a claim: the node that the scheduler has selected last, and when. It stays when a provisioner gives the node back.
 const TRIED: &str = "podium.dev/last-selected-node";
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_secs(3);
 
 /// Which object a view is of.
 #[derive(Debug)]
-pub(crate) struct Head {
+pub(crate) struct ObjectIdentity {
     pub(crate) key: Arc<ObjectKey>,
     pub(crate) uid: String,
     revision: u64,
@@ -38,8 +38,8 @@ pub(crate) struct Head {
 /// A PersistentVolumeClaim.
 #[derive(Debug)]
 pub struct Claim {
-    pub(crate) head: Head,
-    pub(crate) shape: Shape,
+    pub(crate) head: ObjectIdentity,
+    pub(crate) shape: VolumeProperties,
     /// Whether it says anything of a class, if only that it wants none.
     pub(crate) names_class: bool,
     pub(crate) selector: Option<LabelSelector>,
@@ -74,7 +74,7 @@ pub(crate) struct Provisioning {
 
 /// What a claim asks for, and a volume has.
 #[derive(Debug)]
-pub(crate) struct Shape {
+pub(crate) struct VolumeProperties {
     /// Empty for none.
     pub(crate) class: String,
     pub(crate) size: Quantity,
@@ -87,8 +87,8 @@ pub(crate) struct Shape {
 /// A PersistentVolume.
 #[derive(Debug)]
 pub struct Volume {
-    pub(crate) head: Head,
-    pub(crate) shape: Shape,
+    pub(crate) head: ObjectIdentity,
+    pub(crate) shape: VolumeProperties,
     labels: Labels,
     /// The claim that it is kept for, with its uid once the two have met.
     pub(crate) kept_for: Option<(ObjectKey, Option<String>)>,
@@ -120,12 +120,12 @@ pub struct Class {
     pub(crate) default_since: Option<Timestamp>,
     /// Where its volumes may be made; everywhere if there are none.
     pub(crate) places: Vec<NodeSelectorTerm>,
-    pub(crate) terms: Terms,
+    pub(crate) terms: ClassParameters,
 }
 
 /// What a class tells its provisioner.
 #[derive(Debug)]
-pub(crate) struct Terms {
+pub(crate) struct ClassParameters {
     pub(crate) parameters: std::collections::BTreeMap<String, String>,
     pub(crate) mount_options: Vec<String>,
     /// Whether its volumes outlive their claims.
@@ -135,7 +135,7 @@ pub(crate) struct Terms {
 /// A VolumeAttachment.
 #[derive(Debug)]
 pub struct Attachment {
-    pub(crate) head: Head,
+    pub(crate) head: ObjectIdentity,
     pub(crate) volume: String,
     pub(crate) node: String,
     pub(crate) is_attached: bool,
@@ -173,16 +173,16 @@ macro_rules! views {
         $(impl Typed for $view {
             const RESOURCE: GroupResource = resources::$resource;
             const KIND: &'static str = $kind;
-            fn of(view: &View) -> Option<&Arc<Self>> {
-                if let View::$view(object) = view { Some(object) } else { None }
+            fn of(view: &TypedView) -> Option<&Arc<Self>> {
+                if let TypedView::$view(object) = view { Some(object) } else { None }
             }
         })*
 
         /// Reads an object of one of these kinds; `None` for other kinds.
-        pub(crate) fn read(key: &Arc<ObjectKey>, revision: u64, json: &[u8]) -> Option<Result<View, serde_json::Error>> {
+        pub(crate) fn read(key: &Arc<ObjectKey>, revision: u64, json: &[u8]) -> Option<Result<TypedView, serde_json::Error>> {
             $(if key.resource == $view::RESOURCE {
                 return Some(serde_json::from_slice(json).and_then(|object: Value| {
-                    Ok(View::$view(Arc::new($view::read(Head::read(key, revision, &object), &object)?)))
+                    Ok(TypedView::$view(Arc::new($view::read(ObjectIdentity::read(key, revision, &object), &object)?)))
                 }));
             })*
             None
@@ -200,9 +200,9 @@ views! {
     Capacity = "CSIStorageCapacity" in CSI_STORAGE_CAPACITIES;
 }
 
-type Read<T> = Result<T, serde_json::Error>;
+type DecodeResult<T> = Result<T, serde_json::Error>;
 
-impl Head {
+impl ObjectIdentity {
     fn read(key: &Arc<ObjectKey>, revision: u64, object: &Value) -> Self {
         let terminating = object::deletion_timestamp(object).is_some();
         Self { key: Arc::clone(key), uid: object::uid(object).to_owned(), revision, terminating }
@@ -216,7 +216,7 @@ impl Head {
     }
 }
 
-impl Shape {
+impl VolumeProperties {
     fn read(object: &Value, size: Quantity) -> Self {
         let modes = list_at(object, &["spec", "accessModes"]);
         let known = ACCESS_MODES.into_iter().map(|(mode, _)| mode);
@@ -231,10 +231,10 @@ impl Shape {
 }
 
 impl Claim {
-    fn read(head: Head, object: &Value) -> Read<Self> {
+    fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         let noted = |key| object::annotation(object, key).map(str::to_owned);
         let tried = object::annotation(object, TRIED).and_then(|it| it.split_once(' '));
-        let shape = Shape::read(object, storage::requested(object));
+        let shape = VolumeProperties::read(object, storage::requested(object));
         let tunings = [
             shape.tuning.clone(),
             text(object, &["status", "currentVolumeAttributesClassName"]),
@@ -285,30 +285,30 @@ impl Claim {
         self.shape.modes == ["ReadWriteOncePod"]
     }
 
-    pub(crate) fn class<'a>(&self, world: &'a World) -> Option<&'a Class> {
+    pub(crate) fn class<'a>(&self, world: &'a Cache) -> Option<&'a Class> {
         world.named::<Class>("", &self.shape.class).map(|class| &**class)
     }
 
     /// Its volume, if the two name each other.
-    pub(crate) fn bound<'a>(&self, world: &'a World) -> Option<&'a Volume> {
+    pub(crate) fn bound<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = world.named::<Volume>("", self.volume.as_ref()?)?;
         volume.has_met(self).then_some(volume)
     }
 
     /// The volume that is kept for it and will do, while it names none. One that it has met comes first.
-    pub(crate) fn reserved<'a>(&self, world: &'a World) -> Option<&'a Volume> {
-        let kept = world.linked::<Volume>(&Link::KeptFor((*self.head.key).clone()));
+    pub(crate) fn reserved<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
+        let kept = world.linked::<Volume>(&IndexKey::KeptFor((*self.head.key).clone()));
         let kept = kept.filter(|volume| volume.has_met(self) || volume.awaits(self));
         kept.filter(|volume| volume.misfit(self).is_none())
             .min_by_key(|volume| !volume.has_met(self))
     }
 
     /// The free volumes that it could have, the smallest first.
-    pub(crate) fn offers<'a>(&self, world: &'a World) -> Vec<&'a Volume> {
+    pub(crate) fn offers<'a>(&self, world: &'a Cache) -> Vec<&'a Volume> {
         let is_selected = |volume: &&Volume| {
             self.selector.as_ref().is_none_or(|selector| selects(selector, Some(&volume.labels)))
         };
-        let free = world.linked::<Volume>(&Link::Free(self.shape.class.clone()));
+        let free = world.linked::<Volume>(&IndexKey::Free(self.shape.class.clone()));
         let mut offers: Vec<_> =
             free.filter(|it| it.misfit(self).is_none()).filter(is_selected).collect();
         offers.sort_by_key(|volume| (volume.shape.size, volume.shape.modes.len()));
@@ -317,7 +317,7 @@ impl Claim {
 }
 
 impl Volume {
-    fn read(head: Head, object: &Value) -> Read<Self> {
+    fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         let (spec, noted) = (&object["spec"], |key| object::annotation(object, key).is_some());
         let kept_for = text(spec, &["claimRef", "name"]).map(|name| {
             let namespace = str_at(spec, &["claimRef", "namespace"]).unwrap_or_default();
@@ -326,7 +326,7 @@ impl Volume {
         let places = at(spec, &["nodeAffinity", "required", "nodeSelectorTerms"]);
         Ok(Self {
             head,
-            shape: Shape::read(object, storage::capacity(object)),
+            shape: VolumeProperties::read(object, storage::capacity(object)),
             labels: object::labels(object)
                 .map(|(key, it)| (key.to_owned(), it.to_owned()))
                 .collect(),
@@ -353,7 +353,7 @@ impl Volume {
     }
 
     /// The claim that it has met, while that is there.
-    pub(crate) fn claim<'a>(&self, world: &'a World) -> Option<&'a Claim> {
+    pub(crate) fn claim<'a>(&self, world: &'a Cache) -> Option<&'a Claim> {
         let claim: &Claim = world.get::<Claim>(&self.kept_for.as_ref()?.0)?;
         self.has_met(claim).then_some(claim)
     }
@@ -407,7 +407,7 @@ impl Volume {
 
 #[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
 impl Class {
-    fn read(_: Head, object: &Value) -> Read<Self> {
+    fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         let requirement = |it: &Value| NodeSelectorRequirement {
             key: text(it, &["key"]).unwrap_or_default(),
             operator: "In".to_owned(),
@@ -422,7 +422,7 @@ impl Class {
         Ok(Self {
             name: object::name(object).to_owned(),
             provisioner: text(object, &["provisioner"]).filter(|it| it != storage::NO_PROVISIONER),
-            terms: Terms {
+            terms: ClassParameters {
                 parameters: Deserialize::deserialize(&object["parameters"]).unwrap_or_default(),
                 mount_options: Deserialize::deserialize(&object["mountOptions"])
                     .unwrap_or_default(),
@@ -442,7 +442,7 @@ impl Class {
 
 #[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
 impl Attachment {
-    fn read(head: Head, object: &Value) -> Read<Self> {
+    fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         Ok(Self {
             head,
             volume: text(object, &["spec", "source", "persistentVolumeName"]).unwrap_or_default(),
@@ -453,7 +453,7 @@ impl Attachment {
     }
 
     /// Its volume, if it has the name that the cluster gives: others are the business of who has made them.
-    pub(crate) fn of_cluster<'a>(&self, world: &'a World) -> Option<&'a Volume> {
+    pub(crate) fn of_cluster<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = world.named::<Volume>("", &self.volume)?;
         (volume.attachment_name(&self.node)? == self.head.key.name).then_some(volume)
     }
@@ -461,7 +461,7 @@ impl Attachment {
 
 #[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
 impl Driver {
-    fn read(_: Head, object: &Value) -> Read<Self> {
+    fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         Ok(Self {
             attaches: storage::needs_attachment(Some(object)),
             tells_room: object::bool_at(object, &["spec", "storageCapacity"]),
@@ -471,17 +471,21 @@ impl Driver {
 }
 
 impl NodeDrivers {
-    fn read(_: Head, object: &Value) -> Read<Self> {
-        let driver = |it: &Value| -> Read<_> {
+    fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
+        let driver = |it: &Value| -> DecodeResult<_> {
             let most = Deserialize::deserialize(&it["allocatable"]["count"])?;
             Ok((text(it, &["name"]).unwrap_or_default(), most))
         };
-        list_at(object, &["spec", "drivers"]).iter().map(driver).collect::<Read<_>>().map(Self)
+        list_at(object, &["spec", "drivers"])
+            .iter()
+            .map(driver)
+            .collect::<DecodeResult<_>>()
+            .map(Self)
     }
 }
 
 impl Capacity {
-    fn read(_: Head, object: &Value) -> Read<Self> {
+    fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         Ok(Self {
             class: text(object, &["storageClassName"]).unwrap_or_default(),
             nodes: Deserialize::deserialize(&object["nodeTopology"])?,
@@ -496,7 +500,7 @@ impl Capacity {
 }
 
 fn is_among(places: &[NodeSelectorTerm], node: &Node) -> bool {
-    places.is_empty() || places.iter().any(|term| selector::matches(term, node))
+    places.is_empty() || places.iter().any(|term| node_affinity::matches(term, node))
 }
 
 /// A text that is there and not empty.

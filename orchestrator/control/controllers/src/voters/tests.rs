@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use podium_types::Voting;
+use podium_types::VoterEligibility;
 use proptest::prelude::*;
 
-use super::{Change, Contender, Council, Member, Members, Patience};
+use super::{Change, Member, Members, VoterCandidate, VoterSelector, VoterTimeouts};
 
 /// How long a machine takes to get the log.
 const CATCHES_UP: u64 = 7;
@@ -14,14 +14,14 @@ const MINUTE: u64 = 60;
 /// How often the council looks.
 const LOOK: u64 = 2;
 
-struct House {
-    contender: Contender,
+struct TestMachine {
+    contender: VoterCandidate,
     on: bool,
     /// Its id in the store, whether it votes, and since when it gets the log.
     member: Option<(u64, bool, u64)>,
 }
 
-impl House {
+impl TestMachine {
     fn follows(&self, now: u64) -> bool {
         self.on && self.member.is_some_and(|(_, votes, since)| votes || now >= since + CATCHES_UP)
     }
@@ -31,10 +31,10 @@ impl House {
     }
 }
 
-struct Town {
-    houses: BTreeMap<String, House>,
+struct TestCluster {
+    houses: BTreeMap<String, TestMachine>,
     leader: Option<String>,
-    council: Council,
+    council: VoterSelector,
     most: Option<usize>,
     now: u64,
     last_id: u64,
@@ -42,13 +42,13 @@ struct Town {
     log: Vec<(u64, Change)>,
 }
 
-impl Town {
+impl TestCluster {
     /// `n1`, `n2`…, of which the first `voters` vote. All may.
     fn new(machines: usize, voters: usize) -> Self {
         let mut town = Self {
             houses: BTreeMap::new(),
             leader: None,
-            council: Council::new(Patience::default(), None),
+            council: VoterSelector::new(VoterTimeouts::default(), None),
             most: None,
             now: 1_000,
             last_id: 0,
@@ -66,24 +66,24 @@ impl Town {
     }
 
     fn build(&mut self, name: &str, zone: &str) {
-        let contender = Contender {
+        let contender = VoterCandidate {
             name: name.to_owned(),
             key: format!("key of {name}"),
-            voting: Some(Voting::Allowed),
+            voting: Some(VoterEligibility::Allowed),
             zone: zone.to_owned(),
             fit: true,
             cordoned: false,
             failing: false,
             memory_bytes: 1 << 30,
         };
-        self.houses.insert(name.to_owned(), House { contender, on: true, member: None });
+        self.houses.insert(name.to_owned(), TestMachine { contender, on: true, member: None });
     }
 
-    fn house(&mut self, name: &str) -> &mut House {
+    fn house(&mut self, name: &str) -> &mut TestMachine {
         self.houses.get_mut(name).expect("a machine")
     }
 
-    fn set(&mut self, name: &str, voting: Option<Voting>) {
+    fn set(&mut self, name: &str, voting: Option<VoterEligibility>) {
         self.house(name).contender.voting = voting;
     }
 
@@ -98,7 +98,8 @@ impl Town {
 
     /// How many voters may die now.
     fn margin(&self) -> i64 {
-        let voters: Vec<&House> = self.houses.values().filter(|house| house.votes()).collect();
+        let voters: Vec<&TestMachine> =
+            self.houses.values().filter(|house| house.votes()).collect();
         let on = voters.iter().filter(|house| house.on).count();
         i64::try_from(on).expect("few") - i64::try_from(voters.len() / 2 + 1).expect("few")
     }
@@ -112,7 +113,7 @@ impl Town {
     }
 
     fn tick(&mut self) {
-        let on = |house: &House| house.on && house.votes();
+        let on = |house: &TestMachine| house.on && house.votes();
         let leads = self.leader.as_ref().is_some_and(|name| self.houses.get(name).is_some_and(on));
         if !leads {
             let next = self.houses.iter().find(|(_, house)| on(house));
@@ -130,10 +131,10 @@ impl Town {
             Some((id, Member { key, votes, follows }))
         });
         let members = Members { leader, all: members.collect(), unsettled: false };
-        let contenders: Vec<Contender> = self
+        let contenders: Vec<VoterCandidate> = self
             .houses
             .values()
-            .map(|house| Contender {
+            .map(|house| VoterCandidate {
                 fit: house.on && !house.contender.cordoned,
                 ..house.contender.clone()
             })
@@ -146,7 +147,7 @@ impl Town {
 
     fn lead(&mut self, leader: Option<String>) {
         self.leader = leader;
-        self.council = Council::new(Patience::default(), self.most);
+        self.council = VoterSelector::new(VoterTimeouts::default(), self.most);
     }
 
     fn make(&mut self, change: Change) {
@@ -161,14 +162,15 @@ impl Town {
                 house.member = member;
             }
             Change::HandOver { to } => {
-                let is = |house: &House| house.member.is_some_and(|(id, ..)| id == to);
+                let is = |house: &TestMachine| house.member.is_some_and(|(id, ..)| id == to);
                 let next = self.houses.iter().find(|(_, house)| is(house));
                 let (name, house) = next.expect("a member");
                 assert!(house.on && house.votes());
                 self.lead(Some(name.clone()));
             }
             Change::Dismiss { member } => {
-                let is = |house: &&mut House| house.member.is_some_and(|(id, ..)| id == member);
+                let is =
+                    |house: &&mut TestMachine| house.member.is_some_and(|(id, ..)| id == member);
                 let house = self.houses.values_mut().find(is).expect("a member");
                 assert!(!house.votes());
                 house.member = None;
@@ -185,13 +187,19 @@ impl Town {
             let Some((id, votes, since)) = house.member else { continue };
             let voting = house.contender.voting;
             if voters.contains(&id) {
-                let may =
-                    matches!(voting, Some(Voting::Allowed | Voting::Preferred | Voting::Reserve));
+                let may = matches!(
+                    voting,
+                    Some(
+                        VoterEligibility::Allowed
+                            | VoterEligibility::Preferred
+                            | VoterEligibility::Reserve
+                    )
+                );
                 assert!(votes || may, "{} may not vote", house.contender.name);
                 assert!(votes || house.follows(self.now), "it has not caught up");
                 house.member = Some((id, true, since));
             } else if votes {
-                expels |= voting == Some(Voting::Expelled);
+                expels |= voting == Some(VoterEligibility::Expelled);
                 house.member = None;
             }
         }
@@ -212,7 +220,7 @@ impl Town {
 
 #[test]
 fn voter_with_a_dying_disk_gives_up_its_lead_at_once_and_its_seat_when_there_is_another() {
-    let mut town = Town::new(3, 3);
+    let mut town = TestCluster::new(3, 3);
     town.house("n1").contender.failing = true;
     town.run(60 * MINUTE);
     assert!(matches!(town.log[..], [(1002, Change::HandOver { .. })]), "{:?}", town.log);
@@ -230,7 +238,7 @@ fn voter_with_a_dying_disk_gives_up_its_lead_at_once_and_its_seat_when_there_is_
 
 #[test]
 fn nothing_changes_when_all_disks_are_dying() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     town.houses.values_mut().for_each(|house| house.contender.failing = true);
     town.run(60 * MINUTE);
     assert_eq!(town.log, []);
@@ -241,7 +249,7 @@ fn three_vote_and_five_from_five_machines_on() {
     for (machines, founders, expected) in
         [(1, 1, 1), (2, 1, 1), (2, 2, 2), (3, 1, 3), (4, 3, 3), (4, 4, 3), (5, 3, 5), (9, 3, 5)]
     {
-        let mut town = Town::new(machines, founders);
+        let mut town = TestCluster::new(machines, founders);
         town.run(MINUTE);
         assert_eq!(town.voters().len(), expected, "{machines} machines, founded by {founders}");
         assert!(town.elections().len() <= 1, "one change is enough");
@@ -253,7 +261,7 @@ fn three_vote_and_five_from_five_machines_on() {
 
 #[test]
 fn fewer_vote_if_it_is_said_so() {
-    let mut town = Town::new(7, 5);
+    let mut town = TestCluster::new(7, 5);
     town.most = Some(3);
     town.run(MINUTE);
     assert_eq!(town.voters().len(), 3);
@@ -261,7 +269,7 @@ fn fewer_vote_if_it_is_said_so() {
 
 #[test]
 fn voter_that_stays_away_is_replaced_and_one_that_reboots_is_not() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n2").on = false;
     town.run(9 * MINUTE);
@@ -280,7 +288,7 @@ fn voter_that_stays_away_is_replaced_and_one_that_reboots_is_not() {
 
 #[test]
 fn voter_that_somebody_works_on_has_an_hour() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n2").contender.cordoned = true;
     town.house("n2").on = false;
@@ -292,7 +300,7 @@ fn voter_that_somebody_works_on_has_an_hour() {
 
 #[test]
 fn dead_leader_is_replaced_too() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n1").on = false;
     town.run(11 * MINUTE);
@@ -301,11 +309,11 @@ fn dead_leader_is_replaced_too() {
 
 #[test]
 fn without_anybody_for_the_seat_of_the_dead_three_stay_and_five_become_three_when_two_are_dead() {
-    let mut town = Town::new(3, 3);
+    let mut town = TestCluster::new(3, 3);
     town.house("n3").on = false;
     town.run(90 * MINUTE);
     assert_eq!((town.voters().len(), town.log.len()), (3, 0));
-    let mut town = Town::new(5, 5);
+    let mut town = TestCluster::new(5, 5);
     town.house("n5").on = false;
     town.run(90 * MINUTE);
     assert_eq!((town.voters().len(), town.log.len()), (5, 0));
@@ -316,7 +324,7 @@ fn without_anybody_for_the_seat_of_the_dead_three_stay_and_five_become_three_whe
 
 #[test]
 fn who_is_away_makes_no_fifth() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n3").on = false;
     town.build("n5", "");
@@ -329,7 +337,7 @@ fn who_is_away_makes_no_fifth() {
 
 #[test]
 fn seats_are_spread_over_zones_when_they_are_given_and_later() {
-    let mut town = Town::new(1, 1);
+    let mut town = TestCluster::new(1, 1);
     for (name, zone) in [("n2", "a"), ("n3", "a"), ("n4", "b"), ("n5", "c")] {
         town.build(name, zone);
     }
@@ -339,7 +347,7 @@ fn seats_are_spread_over_zones_when_they_are_given_and_later() {
     town.run(MINUTE);
     assert_eq!(town.voters(), ["n1", "n4", "n5"]);
     // Somebody says only now where the machines stand.
-    let mut town = Town::new(6, 3);
+    let mut town = TestCluster::new(6, 3);
     town.most = Some(3);
     for (name, zone) in
         [("n1", "a"), ("n2", "a"), ("n3", "a"), ("n4", "b"), ("n5", "b"), ("n6", "c")]
@@ -357,11 +365,13 @@ fn seats_are_spread_over_zones_when_they_are_given_and_later() {
 
 #[test]
 fn who_may_not_vote_is_not_asked_and_a_voter_of_whom_nothing_is_said_stays() {
-    let mut town = Town::new(6, 3);
+    let mut town = TestCluster::new(6, 3);
     town.set("n1", None);
-    for (name, voting) in
-        [("n4", None), ("n5", Some(Voting::Denied)), ("n6", Some(Voting::Expelled))]
-    {
+    for (name, voting) in [
+        ("n4", None),
+        ("n5", Some(VoterEligibility::Denied)),
+        ("n6", Some(VoterEligibility::Expelled)),
+    ] {
         town.set(name, voting);
     }
     town.house("n3").on = false;
@@ -371,9 +381,9 @@ fn who_may_not_vote_is_not_asked_and_a_voter_of_whom_nothing_is_said_stays() {
 
 #[test]
 fn leader_that_shall_not_vote_hands_over_and_then_leaves() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
-    town.set("n1", Some(Voting::Denied));
+    town.set("n1", Some(VoterEligibility::Denied));
     town.run(MINUTE);
     let kinds: Vec<&str> = town
         .log
@@ -391,14 +401,14 @@ fn leader_that_shall_not_vote_hands_over_and_then_leaves() {
 
 #[test]
 fn demoted_voter_stays_until_there_is_another_and_an_expelled_one_does_not() {
-    let mut town = Town::new(3, 3);
-    town.set("n3", Some(Voting::Denied));
+    let mut town = TestCluster::new(3, 3);
+    town.set("n3", Some(VoterEligibility::Denied));
     town.run(30 * MINUTE);
     assert_eq!(town.log, []);
     town.build("n4", "");
     town.run(MINUTE);
     assert_eq!(town.voters(), ["n1", "n2", "n4"]);
-    town.set("n4", Some(Voting::Expelled));
+    town.set("n4", Some(VoterEligibility::Expelled));
     town.run(2);
     assert_eq!(town.voters(), ["n1", "n2"]);
     town.run(60 * MINUTE);
@@ -410,13 +420,13 @@ fn demoted_voter_stays_until_there_is_another_and_an_expelled_one_does_not() {
 
 #[test]
 fn preferred_machine_gets_a_seat_and_a_reserve_gives_its_own_away() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
-    town.set("n4", Some(Voting::Preferred));
+    town.set("n4", Some(VoterEligibility::Preferred));
     town.run(MINUTE);
     assert_eq!(town.voters(), ["n1", "n2", "n4"]);
     town.house("n2").on = false;
-    town.set("n2", Some(Voting::Reserve));
+    town.set("n2", Some(VoterEligibility::Reserve));
     town.run(MINUTE);
     assert_eq!(town.voters(), ["n1", "n3", "n4"], "nobody waits for a reserve");
     town.house("n2").on = true;
@@ -427,9 +437,9 @@ fn preferred_machine_gets_a_seat_and_a_reserve_gives_its_own_away() {
 
 #[test]
 fn preferred_voter_that_reboots_keeps_its_seat_though_another_is_preferred() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     for name in ["n1", "n2", "n3", "n4"] {
-        town.set(name, Some(Voting::Preferred));
+        town.set(name, Some(VoterEligibility::Preferred));
     }
     town.run(MINUTE);
     town.house("n2").on = false;
@@ -441,7 +451,7 @@ fn preferred_voter_that_reboots_keeps_its_seat_though_another_is_preferred() {
 
 #[test]
 fn machine_that_does_not_take_the_log_is_dismissed() {
-    let mut town = Town::new(4, 3);
+    let mut town = TestCluster::new(4, 3);
     town.run(MINUTE);
     town.house("n3").on = false;
     town.run(10 * MINUTE + 2);
@@ -453,7 +463,7 @@ fn machine_that_does_not_take_the_log_is_dismissed() {
 
 #[test]
 fn change_that_was_left_half_way_comes_first() {
-    let mut council = Council::new(Patience::default(), None);
+    let mut council = VoterSelector::new(VoterTimeouts::default(), None);
     let member = Member { key: "a".to_owned(), votes: true, follows: true };
     let members = Members { leader: 1, all: [(1, member)].into(), unsettled: true };
     assert_eq!(council.look(&members, &[], Duration::ZERO), Some(Change::Settle));
@@ -473,11 +483,11 @@ fn random(seed: u64) -> impl FnMut(u64) -> u64 {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
-    /// Whoever dies, comes back, moves or is told what: the rules of [`Town::elect`] hold, and when nothing happens any more the right
+    /// Whoever dies, comes back, moves or is told what: the rules of [`TestCluster::elect`] hold, and when nothing happens any more the right
     /// number votes, of those who may, and nobody changes that.
     #[test]
     fn rules_hold_in_any_story_and_it_ends_in_peace(seed: u64, machines in 3..9_usize) {
-        let mut town = Town::new(machines, 3);
+        let mut town = TestCluster::new(machines, 3);
         let mut draw = random(seed);
         let names: Vec<String> = town.houses.keys().cloned().collect();
         for _ in 0..25 {
@@ -497,7 +507,7 @@ proptest! {
                     town.house(name).contender.cordoned = !cordoned;
                 }
                 _ => {
-                    let all = [Voting::Preferred, Voting::Allowed, Voting::Reserve, Voting::Denied];
+                    let all = [VoterEligibility::Preferred, VoterEligibility::Allowed, VoterEligibility::Reserve, VoterEligibility::Denied];
                     town.set(name, Some(all[usize::try_from(draw(4)).expect("small")]));
                 }
             }
@@ -511,8 +521,8 @@ proptest! {
         town.log.clear();
         town.run(60 * MINUTE);
         prop_assert_eq!(&town.log, &[]);
-        let is = |house: &House, voting| house.contender.voting == Some(voting);
-        let welcome = |house: &&House| is(house, Voting::Allowed) || is(house, Voting::Preferred);
+        let is = |house: &TestMachine, voting| house.contender.voting == Some(voting);
+        let welcome = |house: &&TestMachine| is(house, VoterEligibility::Allowed) || is(house, VoterEligibility::Preferred);
         let able = town.houses.values().filter(welcome).count();
         let voters = town.voters().len();
         prop_assert_eq!(voters, match able { 0..=4 => 3, _ => 5 }, "{} may vote", able);
@@ -523,7 +533,7 @@ proptest! {
     /// Machines are lost for good one after another and others come: as long as there are three, the cluster lives.
     #[test]
     fn cluster_outlives_all_its_founders(seed: u64) {
-        let mut town = Town::new(4, 3);
+        let mut town = TestCluster::new(4, 3);
         let mut draw = random(seed);
         for number in 5..25 {
             town.run(MINUTE);

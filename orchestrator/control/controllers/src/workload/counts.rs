@@ -6,9 +6,9 @@ use podium_types::Now;
 use podium_types::int_or_string::{Rounding, resolve};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::cache::{Cache, PodCounts};
 use crate::plan::Plan;
 use crate::pod::{Pod, rest_of};
-use crate::world::{Tally, World};
 
 /// Pods counted at one moment. Finished pods count nowhere, terminating ones only as such.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) struct Counts {
 impl Counts {
     /// Of these tallies together; ready pods are available after `min_ready_seconds`.
     pub(crate) fn of<'a>(
-        tallies: impl Iterator<Item = &'a Tally>,
+        tallies: impl Iterator<Item = &'a PodCounts>,
         min_ready_seconds: Option<i32>,
         now: Now,
     ) -> Self {
@@ -47,7 +47,7 @@ impl Counts {
 
     /// Of all pods that the object with this uid manages.
     pub(crate) fn of_controller(
-        world: &World,
+        world: &Cache,
         (namespace, uid): (&str, &str),
         min_ready_seconds: Option<i32>,
         now: Now,

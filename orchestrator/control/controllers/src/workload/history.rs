@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use super::counts::size;
 use super::ownership::{Owner, reference_to};
+use crate::cache::Cache;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::world::World;
 
 const HASH_LENGTH: usize = 10;
 
@@ -62,7 +62,7 @@ impl<'a> Revision<'a> {
 impl<'a> History<'a> {
     /// The history of a workload with this metadata and template, or the plan that brings it up to date first.
     pub(crate) fn of(
-        world: &'a World,
+        world: &'a Cache,
         owner: &Owner<'_>,
         metadata: &ObjectMeta,
         template: &PodTemplateSpec,
@@ -113,7 +113,7 @@ fn renumber(revision: &Object, number: i64) -> Step {
     Step::Patch { key: (*revision.key).clone(), subresource: None, patch }
 }
 
-fn create(world: &World, owner: &Object, metadata: &ObjectMeta, data: &Value, number: i64) -> Step {
+fn create(world: &Cache, owner: &Object, metadata: &ObjectMeta, data: &Value, number: i64) -> Step {
     let ObjectKey { namespace, name: base, .. } = &*owner.key;
     let mut digest = derived::digest(&[&data.to_string()]);
     let name = loop {

@@ -11,12 +11,12 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step};
 use serde_json::json;
 
-use crate::bugs::{self, Bug};
+use crate::cache::{Cache, Change, PodCounts};
 use crate::object::{Metadata, Object, OwnerReference, Typed};
 use crate::plan::Plan;
-use crate::pod::{Likeness, Pod};
+use crate::planted_bugs::{self, Bug};
+use crate::pod::{Pod, PodClass};
 use crate::selector::{self, Labels};
-use crate::world::{Change, Tally, World};
 
 /// A workload, as what it owns describes it. One that is being deleted neither adopts nor releases.
 pub(crate) struct Owner<'a> {
@@ -39,13 +39,13 @@ enum Relation {
 /// The pods of an owner, by likeness.
 pub(crate) struct OwnedPods<'a> {
     /// Owned now, or after the steps.
-    pub(crate) tallies: Vec<(&'a Arc<Likeness>, Cow<'a, Tally>)>,
+    pub(crate) tallies: Vec<(&'a Arc<PodClass>, Cow<'a, PodCounts>)>,
     /// Adoptions and releases.
     pub(crate) steps: Vec<Step>,
 }
 
 /// The objects of an owner that are no pods.
-pub(crate) struct Owned<'a, T> {
+pub(crate) struct OwnedObjects<'a, T> {
     /// Owned now, or after the steps.
     pub(crate) objects: Vec<(&'a Arc<ObjectKey>, &'a Arc<T>)>,
     /// Adoptions and releases.
@@ -66,7 +66,7 @@ pub(crate) fn reference_to(owner: &Object) -> OwnerReference {
 }
 
 /// The workloads of a kind that a change concerns: the one that it is of, and those that own or may adopt the pod or revision that it is of.
-pub(crate) fn concerned<T: Typed + 'static>(world: &World, change: &Change) -> Vec<ObjectKey> {
+pub(crate) fn concerned<T: Typed + 'static>(world: &Cache, change: &Change) -> Vec<ObjectKey> {
     if change.key.resource == T::RESOURCE {
         return vec![(*change.key).clone()];
     }
@@ -78,7 +78,7 @@ pub(crate) fn concerned<T: Typed + 'static>(world: &World, change: &Change) -> V
 }
 
 /// The workload of a kind that owns an object, or those that may adopt it.
-pub(crate) fn claimants<T: Typed + 'static>(world: &World, object: &Object) -> Vec<ObjectKey> {
+pub(crate) fn claimants<T: Typed + 'static>(world: &Cache, object: &Object) -> Vec<ObjectKey> {
     let (namespace, labels) = (&object.key.namespace, &object.metadata.labels);
     if let Some(owner) = object.metadata.controller() {
         let key = || ObjectKey::new(T::RESOURCE, namespace, &owner.name);
@@ -96,7 +96,7 @@ impl<'a> Owner<'a> {
     /// The owner's pods, one by one, for those to whom each is another; or the plan that has to settle first which they are.
     pub(crate) fn each_pod<'w>(
         &self,
-        world: &'w World,
+        world: &'w Cache,
         suits: impl Fn(&Pod) -> bool,
     ) -> Result<Vec<&'w Pod>, Plan> {
         let OwnedPods { steps, .. } = self.pods(world, suits);
@@ -109,9 +109,9 @@ impl<'a> Owner<'a> {
 
     /// Sorts out the pods in the owner's namespace, at the cost of how many likenesses there are, not of how many pods. A free one
     /// is adopted if it `suits`.
-    pub(crate) fn pods<'w>(&self, world: &'w World, suits: impl Fn(&Pod) -> bool) -> OwnedPods<'w> {
+    pub(crate) fn pods<'w>(&self, world: &'w Cache, suits: impl Fn(&Pod) -> bool) -> OwnedPods<'w> {
         let (namespace, uid) = (&self.object.key.namespace, self.object.uid());
-        let candidates: Vec<_> = if bugs::active(Bug::AdoptForeignPod) {
+        let candidates: Vec<_> = if planted_bugs::active(Bug::AdoptForeignPod) {
             world.tallies(namespace).collect()
         } else {
             world.tallies_of(namespace, uid).chain(world.tallies_of(namespace, "")).collect()
@@ -121,7 +121,7 @@ impl<'a> Owner<'a> {
             match self.relation(likeness.controller(), &likeness.labels) {
                 Relation::Owned => owned.tallies.push((likeness, Cow::Borrowed(tally))),
                 Relation::Adoptable => {
-                    let mut adopted = Tally::default();
+                    let mut adopted = PodCounts::default();
                     for pod in tally.pods().filter(|pod| !pod.terminating() && suits(pod)) {
                         owned.steps.push(self.adopt(&pod.key, pod.revision, &pod.metadata));
                         adopted.insert(pod, world.nodes().id(&pod.node));
@@ -141,16 +141,16 @@ impl<'a> Owner<'a> {
     }
 
     /// Sorts out the objects of another kind.
-    pub(crate) fn objects<'w, T: Typed + 'static>(&self, world: &'w World) -> Owned<'w, T> {
+    pub(crate) fn objects<'w, T: Typed + 'static>(&self, world: &'w Cache) -> OwnedObjects<'w, T> {
         let namespace = &self.object.key.namespace;
-        let candidates: Vec<&Object> = if bugs::active(Bug::AdoptForeignPod) {
+        let candidates: Vec<&Object> = if planted_bugs::active(Bug::AdoptForeignPod) {
             world.in_namespace::<T>(namespace).collect()
         } else {
             let dependents = world.dependents(self.object.uid());
             let near = dependents.filter(|object| object.key.namespace == *namespace);
             near.chain(world.unowned::<T>(namespace)).collect()
         };
-        let mut owned = Owned { objects: Vec::new(), steps: Vec::new() };
+        let mut owned = OwnedObjects { objects: Vec::new(), steps: Vec::new() };
         for object in candidates {
             let (Some(typed), metadata) = (T::of(&object.view), &object.metadata) else { continue };
             let controller = metadata.controller().map(|owner| &*owner.uid);
@@ -182,7 +182,7 @@ impl<'a> Owner<'a> {
                 }
             }
             foreign => {
-                let free = foreign.is_none() || bugs::active(Bug::AdoptForeignPod);
+                let free = foreign.is_none() || planted_bugs::active(Bug::AdoptForeignPod);
                 if selected && free && !going { Relation::Adoptable } else { Relation::Foreign }
             }
         }

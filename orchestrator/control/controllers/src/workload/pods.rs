@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use podium_types::kind::resources;
 use podium_types::names::derived;
-use podium_types::{Notice, Now, ObjectKey, Severity, Step};
+use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
 use serde_json::{Value, json};
 
 use super::ownership::reference_to;
+use crate::cache::Cache;
 use crate::object::Object;
 use crate::plan::{Plan, Verb};
 use crate::pod::{Pod, rest_of};
-use crate::world::World;
 
 /// The most pods that one plan creates or deletes. The rest follows when these are seen, so that one workload cannot keep the store from
 /// all others.
@@ -38,7 +38,7 @@ impl Workload<'_> {
     /// another whenever the workload has other pods.
     pub(crate) fn fresh_names(
         self,
-        world: &World,
+        world: &Cache,
         base: &str,
         pods: u64,
     ) -> impl Iterator<Item = String> {
@@ -54,7 +54,7 @@ impl Workload<'_> {
     }
 
     /// A number that is another whenever the workload has other pods.
-    pub(crate) fn fingerprint(self, world: &World) -> u64 {
+    pub(crate) fn fingerprint(self, world: &Cache) -> u64 {
         let tallies = world.tallies_of(&self.object.key.namespace, self.object.uid());
         tallies.fold(0, |sum, (_, tally)| sum.wrapping_add(tally.fingerprint))
     }
@@ -93,7 +93,7 @@ impl Workload<'_> {
     }
 
     /// What to tell when the API refused to make or to delete a pod.
-    pub(crate) fn refused(self, verb: Verb, message: &str) -> Option<Notice> {
+    pub(crate) fn refused(self, verb: Verb, message: &str) -> Option<EventRecord> {
         let (reason, doing) = match verb {
             Verb::Create => ("FailedCreate", "creating"),
             Verb::Delete => ("FailedDelete", "deleting"),
@@ -104,7 +104,7 @@ impl Workload<'_> {
     }
 
     /// Something to tell about the workload.
-    pub(crate) fn notice(self, reason: &str, message: String) -> Notice {
+    pub(crate) fn notice(self, reason: &str, message: String) -> EventRecord {
         self.object.notice(self.component, Severity::Normal, reason, message)
     }
 }

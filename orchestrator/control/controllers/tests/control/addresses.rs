@@ -4,7 +4,7 @@ use podium_controllers::voters::contenders;
 use podium_types::k8s::api::core::v1::{Endpoints, Node};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::kind::resources;
-use podium_types::{ObjectKey, Propagation, Step, Voting, object};
+use podium_types::{ObjectKey, Propagation, Step, VoterEligibility, object};
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
@@ -228,7 +228,7 @@ fn a_machine_behind_nat_is_denied_a_vote() {
         "spec": {"identityKey": "CQ==", "voting": "Preferred"},
     }));
     let voting = |cluster: &Cluster| contenders(cluster.api.world())[0].voting;
-    assert_eq!(voting(&cluster), Some(Voting::Preferred));
+    assert_eq!(voting(&cluster), Some(VoterEligibility::Preferred));
     cluster.patch(&key, None, json!({"metadata": {"labels": {"podium.dev/behind-nat": "true"}}}));
-    assert_eq!(voting(&cluster), Some(Voting::Denied));
+    assert_eq!(voting(&cluster), Some(VoterEligibility::Denied));
 }

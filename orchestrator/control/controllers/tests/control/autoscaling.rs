@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::Pod;
-use podium_types::kinds::autoscaling::inquiry::{About, Named, Reading};
+use podium_types::kinds::autoscaling::metric_query::{MetricSample, MetricSubject, ObjectRef};
 use podium_types::{GroupResource, ObjectKey, Step};
 use serde_json::{Value, json};
 
@@ -138,8 +138,8 @@ fn each_ten() -> Value {
 /// The replicas after a round in which the metric has these values, of the objects of these names.
 fn told(cluster: &mut Cluster, values: &[(&str, i64)]) -> usize {
     let reading =
-        |(of, value): &(&str, i64)| Reading { of: (*of).into(), value_milli: value * 1000 };
-    let readings: Vec<Reading> = values.iter().map(reading).collect();
+        |(of, value): &(&str, i64)| MetricSample { of: (*of).into(), value_milli: value * 1000 };
+    let readings: Vec<MetricSample> = values.iter().map(reading).collect();
     cluster.tell_metrics(move |_, _| Ok(readings.clone()));
     under(cluster, 100, 10)
 }
@@ -163,8 +163,8 @@ fn an_external_metric_is_shared_among_the_replicas() {
 #[test]
 fn the_value_of_an_object_is_a_factor() {
     let (mut cluster, key) = balanced(by("Object", &json!({"type": "Value", "value": "10"})));
-    let service = Named { group: String::new(), kind: "Service".into(), name: "s".into() };
-    assert_eq!(cluster.inquiries[0].questions[0].about, About::Object(service));
+    let service = ObjectRef { group: String::new(), kind: "Service".into(), name: "s".into() };
+    assert_eq!(cluster.inquiries[0].questions[0].about, MetricSubject::Object(service));
     assert_eq!([10, 20, 10, 5].map(|value| told(&mut cluster, &[("s", value)])), [2, 4, 4, 2]);
     let status = cluster.status(&key)["currentMetrics"][0]["object"].take();
     assert_eq!(status["current"], json!({"value": "5"}));
@@ -179,7 +179,7 @@ fn the_value_of_an_object_is_a_factor() {
 #[test]
 fn a_pod_without_a_value_counts_against_a_change() {
     let (mut cluster, key) = balanced(by("Pods", &each_ten()));
-    assert_eq!(cluster.inquiries[0].questions[0].about, About::Pods("app=web".to_owned()));
+    assert_eq!(cluster.inquiries[0].questions[0].about, MetricSubject::Pods("app=web".to_owned()));
     let pods = cluster.api.typed::<Pod>();
     let [one, two] = [0, 1].map(|place| pods[place].0.name.as_str());
     assert_eq!(told(&mut cluster, &[(one, 20), ("stranger", 500)]), 2, "the other may be idle");

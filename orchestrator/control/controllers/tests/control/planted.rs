@@ -1,14 +1,14 @@
 //! Each planted bug breaks a promise that the checks find.
 
-use podium_controllers::bugs::{Bug, plant};
+use podium_controllers::planted_bugs::{Bug, plant};
 use podium_types::{Propagation, Step};
 use serde_json::json;
 
 use crate::cluster;
-use crate::support::checks::Promise;
+use crate::support::invariants::Invariant;
 use crate::support::objects::{self, deployment_key, pod_key};
 
-fn broken_by(bug: Bug) -> Vec<Promise> {
+fn broken_by(bug: Bug) -> Vec<Invariant> {
     let mut cluster = cluster(2);
     let mut web = objects::deployment("web", 3, "image:1");
     web["spec"]["strategy"] =
@@ -45,25 +45,25 @@ fn broken_by(bug: Bug) -> Vec<Promise> {
 #[test]
 fn double_bind_is_found() {
     let broken = broken_by(Bug::DoubleBind);
-    assert!(broken.iter().any(|p| matches!(p, Promise::BoundOnce(_))), "{broken:?}");
+    assert!(broken.iter().any(|p| matches!(p, Invariant::BoundOnce(_))), "{broken:?}");
 }
 
 #[test]
 fn exceeded_surge_is_found() {
     let broken = broken_by(Bug::ExceedSurge);
-    assert!(broken.iter().any(|p| matches!(p, Promise::WithinSurge(_))), "{broken:?}");
+    assert!(broken.iter().any(|p| matches!(p, Invariant::WithinSurge(_))), "{broken:?}");
 }
 
 #[test]
 fn adoption_of_a_foreign_pod_is_found() {
     let broken = broken_by(Bug::AdoptForeignPod);
-    assert!(broken.iter().any(|p| matches!(p, Promise::OwnerStays(_))), "{broken:?}");
+    assert!(broken.iter().any(|p| matches!(p, Invariant::OwnerStays(_))), "{broken:?}");
 }
 
 #[test]
 fn forgotten_terminating_pod_is_found() {
     let broken = broken_by(Bug::ForgetTerminatingPods);
-    assert!(broken.iter().any(|p| matches!(p, Promise::NodeNotOverfull(_))), "{broken:?}");
+    assert!(broken.iter().any(|p| matches!(p, Invariant::NodeNotOverfull(_))), "{broken:?}");
 }
 
 #[test]

@@ -5,14 +5,14 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
 
-use crate::support::checks::Promise;
 use crate::support::cluster::Cluster;
+use crate::support::invariants::Invariant;
 use crate::support::objects::{self, deployment_key, node_key, pod_key};
 use crate::{assert_at_rest, cluster};
 
 /// What users and machines may do to a cluster at any moment.
 #[derive(Debug, Clone)]
-enum Deed {
+enum Operation {
     Turn(usize),
     Deploy { name: u8, replicas: i32, cpu: u32 },
     Scale { name: u8, replicas: i32 },
@@ -26,19 +26,19 @@ enum Deed {
     Relabel(usize),
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn deed() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        30 => (0..4096_usize).prop_map(Deed::Turn),
-        2 => (0..3_u8, 0..6_i32, 1..900_u32).prop_map(|(name, replicas, cpu)| Deed::Deploy { name, replicas, cpu }),
-        1 => (0..3_u8, 0..6_i32).prop_map(|(name, replicas)| Deed::Scale { name, replicas }),
-        1 => (0..3_u8, 0..3_u8).prop_map(|(name, propagation)| Deed::Undeploy { name, propagation }),
-        1 => (0..4_u8).prop_map(Deed::AddNode),
-        1 => (0..4_u8).prop_map(Deed::RemoveNode),
-        1 => (0..4_u8, any::<bool>()).prop_map(|(node, on)| Deed::Cordon(node, on)),
-        1 => (0..64_usize, any::<bool>()).prop_map(|(which, force)| Deed::KillPod { which, force }),
-        1 => (0..64_usize).prop_map(Deed::FailPod),
-        1 => (0..8_u8).prop_map(Deed::LonePod),
-        1 => (0..64_usize).prop_map(Deed::Relabel),
+        30 => (0..4096_usize).prop_map(Operation::Turn),
+        2 => (0..3_u8, 0..6_i32, 1..900_u32).prop_map(|(name, replicas, cpu)| Operation::Deploy { name, replicas, cpu }),
+        1 => (0..3_u8, 0..6_i32).prop_map(|(name, replicas)| Operation::Scale { name, replicas }),
+        1 => (0..3_u8, 0..3_u8).prop_map(|(name, propagation)| Operation::Undeploy { name, propagation }),
+        1 => (0..4_u8).prop_map(Operation::AddNode),
+        1 => (0..4_u8).prop_map(Operation::RemoveNode),
+        1 => (0..4_u8, any::<bool>()).prop_map(|(node, on)| Operation::Cordon(node, on)),
+        1 => (0..64_usize, any::<bool>()).prop_map(|(which, force)| Operation::KillPod { which, force }),
+        1 => (0..64_usize).prop_map(Operation::FailPod),
+        1 => (0..8_u8).prop_map(Operation::LonePod),
+        1 => (0..64_usize).prop_map(Operation::Relabel),
     ]
 }
 
@@ -64,49 +64,49 @@ fn machine(number: u8) -> serde_json::Value {
     objects::node(&format!("n{number}"), 1000, 5)
 }
 
-fn act(cluster: &mut Cluster, deed: Deed) {
+fn act(cluster: &mut Cluster, deed: Operation) {
     let web = |name: u8| deployment_key("default", &format!("web{name}"));
     match deed {
-        Deed::Turn(choice) => cluster.turn(choice),
-        Deed::Deploy { name, replicas, cpu } => {
+        Operation::Turn(choice) => cluster.turn(choice),
+        Operation::Deploy { name, replicas, cpu } => {
             let mut object = objects::deployment(&format!("web{name}"), replicas, "image:1");
             object["spec"]["template"]["spec"] = objects::pod_spec("image:1", cpu);
             cluster.put(object);
         }
-        Deed::Scale { name, replicas } => {
+        Operation::Scale { name, replicas } => {
             let patch = json!({"spec": {"replicas": replicas}});
             let _ = cluster.call(Step::Patch { key: web(name), subresource: None, patch });
         }
-        Deed::Undeploy { name, propagation } => {
+        Operation::Undeploy { name, propagation } => {
             let all = [Propagation::Background, Propagation::Foreground, Propagation::Orphan];
             delete(cluster, web(name), None, all[usize::from(propagation)]);
         }
-        Deed::AddNode(node) => cluster.put(machine(node)),
-        Deed::RemoveNode(node) => {
+        Operation::AddNode(node) => cluster.put(machine(node)),
+        Operation::RemoveNode(node) => {
             delete(cluster, node_key(&format!("n{node}")), None, Propagation::Background);
         }
-        Deed::Cordon(node, on) => {
+        Operation::Cordon(node, on) => {
             let patch = json!({"spec": {"unschedulable": on}});
             let key = node_key(&format!("n{node}"));
             let _ = cluster.call(Step::Patch { key, subresource: None, patch });
         }
-        Deed::KillPod { which, force } => {
+        Operation::KillPod { which, force } => {
             if let Some(key) = some_pod(cluster, which) {
                 delete(cluster, key, force.then_some(0), Propagation::Background);
             }
         }
-        Deed::FailPod(which) => {
+        Operation::FailPod(which) => {
             if let Some(key) = some_pod(cluster, which) {
                 cluster.patch(&key, Some("status"), json!({"status": {"phase": "Failed"}}));
             }
         }
-        Deed::LonePod(name) => {
+        Operation::LonePod(name) => {
             let name = format!("lone{name}");
             if cluster.api.get(&pod_key("default", &name)).is_none() {
                 cluster.put(objects::pod(&name, "web1", 300));
             }
         }
-        Deed::Relabel(which) => {
+        Operation::Relabel(which) => {
             if let Some(key) = some_pod(cluster, which) {
                 cluster.patch(&key, None, json!({"metadata": {"labels": {"app": "web2"}}}));
             }
@@ -130,7 +130,7 @@ proptest! {
             act(&mut cluster, deed);
             let broken: Vec<_> = cluster.broken().iter().filter(|promise| {
                 // Users change sizes here, so the surge is another test's.
-                !matches!(promise, Promise::WithinSurge(_))
+                !matches!(promise, Invariant::WithinSurge(_))
             }).collect();
             prop_assert!(broken.is_empty(), "{:?}", broken);
         }

@@ -1,14 +1,14 @@
-use podium_controllers::snapshot::{CLASSES, CONTENTS, SNAPSHOTS};
+use podium_controllers::volume_snapshot::{CLASSES, CONTENTS, SNAPSHOTS};
 use podium_types::kind::resources::{ALLOTMENTS, PERSISTENT_VOLUME_CLAIMS};
 use podium_types::{GroupResource, ObjectKey, Propagation, Step};
 use serde_json::{Value, json};
 
-use super::disks::{claim, obey, with_disks};
+use super::volume_drivers::{claim, obey, with_disks};
 use crate::assert_at_rest;
 use crate::support::cluster::Cluster;
 
 const DEFINITIONS: &str =
-    include_str!("../../../../api/server/src/shipped/snapshot.storage.k8s.io.json");
+    include_str!("../../../../api/server/src/builtin_objects/snapshot.storage.k8s.io.json");
 
 /// With the bound claim `data`, and a default class of this policy.
 fn with_snapshots(policy: &str) -> (Cluster, ObjectKey) {

@@ -5,20 +5,20 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::executor::block_on;
+use podium_api::host_traits::Clock as _;
 use podium_api::pipeline::{Config, ListOptions, ReadOptions};
-use podium_api::seams::Clock as _;
-use podium_api::{Pipeline, Status, User, calls, scaling};
+use podium_api::{Pipeline, Status, User, scaling, step_executor};
 use podium_controllers::driver::CallResult;
-use podium_controllers::{ObjectEvent, World};
+use podium_controllers::{Cache, ObjectEvent};
 use podium_store::{EphemeralStore, Revision, StoreHandle as _, Watch, WatchEvent};
 use podium_types::k8s::Resource;
-use podium_types::kinds::autoscaling::inquiry::{Named, Scale};
+use podium_types::kinds::autoscaling::metric_query::{ObjectRef, Scale};
 use podium_types::step::Binding;
 use podium_types::{GroupResource, Now, ObjectKey, Step, object};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::seams::{TestClock, TestIds};
+use super::environment::{TestClock, TestIds};
 
 /// Where objects of the API are in the store.
 const ROOT: &str = "/registry/";
@@ -29,7 +29,7 @@ pub struct Api {
     clock: Arc<TestClock>,
     watch: Watch,
     /// All objects as they are now, typed and indexed.
-    world: World,
+    world: Cache,
     /// Events that have not been taken yet.
     events: Vec<ObjectEvent>,
 }
@@ -41,7 +41,7 @@ impl Default for Api {
         let clock = Arc::new(TestClock::default());
         let ids = Arc::new(TestIds::default());
         let pipeline = Pipeline::new(Arc::new(store), clock.clone(), ids, Config::default());
-        Self { pipeline, clock, watch, world: World::new(), events: Vec::new() }
+        Self { pipeline, clock, watch, world: Cache::new(), events: Vec::new() }
     }
 }
 
@@ -68,7 +68,7 @@ impl Api {
     }
 
     /// What the subresource `scale` of an object says.
-    pub fn scale_of(&self, namespace: &str, named: &Named) -> Result<Scale, String> {
+    pub fn scale_of(&self, namespace: &str, named: &ObjectRef) -> Result<Scale, String> {
         block_on(scaling::scale_of(&self.pipeline, namespace, named))
     }
 
@@ -94,7 +94,7 @@ impl Api {
     }
 
     /// All objects as they are now, typed and indexed.
-    pub fn world(&self) -> &World {
+    pub fn world(&self) -> &Cache {
         &self.world
     }
 
@@ -107,7 +107,7 @@ impl Api {
     pub fn make(&mut self, user: &User, step: Step) -> CallResult {
         let result = match step {
             Step::Bind { pods } => bound(&self.bind(user, &pods)),
-            step => result_of(block_on(calls::make(&self.pipeline, user, step))),
+            step => result_of(block_on(step_executor::make(&self.pipeline, user, step))),
         };
         self.look();
         result
@@ -115,7 +115,7 @@ impl Api {
 
     /// Makes calls whose outcome nobody waits for.
     pub fn report(&mut self, user: &User, steps: Vec<Step>) {
-        let made = block_on(calls::make_all(&self.pipeline, user, steps));
+        let made = block_on(step_executor::make_all(&self.pipeline, user, steps));
         made.into_iter().for_each(|made| drop(result_of(made)));
         self.look();
     }

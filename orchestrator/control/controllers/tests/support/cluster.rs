@@ -2,28 +2,28 @@
 //!
 //! Two ways to run it. [`Cluster::settle`] runs everything until nothing is left to do. [`Cluster::turn`] makes one of the things
 //! that may happen next happen, chosen by the caller, so that a property test can try every order: a call is made, a batch
-//! of events is delivered, a node gets on with a pod, time passes. After each write [`Checks`] look for broken promises.
+//! of events is delivered, a node gets on with a pod, time passes. After each write [`InvariantChecker`] look for broken promises.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use podium_api::User;
 use podium_controllers::driver::{Action, Call, CallResult, Driver, Input, RunId};
-use podium_controllers::health::{Health, Timings};
+use podium_controllers::node_health::{NodeHealth, Timings};
 use podium_controllers::plan::Plan;
-use podium_controllers::scheduler::extenders::{Answer, Question};
-use podium_controllers::{Change, ObjectEvent, Settings, World, controllers};
-use podium_types::kinds::autoscaling::inquiry::{self, Findings, Inquiry};
+use podium_controllers::scheduler::extenders::{ExtenderRequest, ExtenderResponse};
+use podium_controllers::{Cache, Change, ObjectEvent, Settings, controllers};
+use podium_types::kinds::autoscaling::metric_query::{self, MetricsRequest, MetricsResponse};
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::Value;
 
 use super::api::Api;
-use super::checks::{Checks, Promise};
+use super::invariants::{Invariant, InvariantChecker};
 use super::nodes::{Nodes, Task};
 use super::objects;
 
 /// A run that is under way.
-struct Underway {
+struct InFlightRun {
     run: RunId,
     controller: &'static str,
     key: ObjectKey,
@@ -32,23 +32,23 @@ struct Underway {
 }
 
 /// What servers of metrics say to a question, in a world.
-type Metrics = dyn Fn(&World, &inquiry::Question) -> inquiry::Answer;
+type Metrics = dyn Fn(&Cache, &metric_query::MetricQuery) -> metric_query::MetricResult;
 
 /// The whole cluster.
 pub struct Cluster {
     /// The store and its API.
     pub api: Api,
     /// What extenders have been asked and have not answered.
-    pub questions: Vec<Question>,
+    pub questions: Vec<ExtenderRequest>,
     driver: Driver,
-    underway: Vec<Underway>,
+    underway: Vec<InFlightRun>,
     undelivered: VecDeque<ObjectEvent>,
-    promises: Checks,
+    promises: InvariantChecker,
     nodes: Nodes,
     /// `None` while they say nothing.
     metrics: Option<Box<Metrics>>,
     /// What waits for them.
-    pub inquiries: Vec<Inquiry>,
+    pub inquiries: Vec<MetricsRequest>,
 }
 
 /// Settings of all controllers, where `leader` leads.
@@ -68,10 +68,10 @@ impl Cluster {
         Self {
             api: Api::default(),
             questions: Vec::new(),
-            driver: Driver::new(controllers(settings), World::new()),
+            driver: Driver::new(controllers(settings), Cache::new()),
             underway: Vec::new(),
             undelivered: VecDeque::new(),
-            promises: Checks::default(),
+            promises: InvariantChecker::default(),
             nodes: Nodes::default(),
             metrics: None,
             inquiries: Vec::new(),
@@ -81,7 +81,7 @@ impl Cluster {
     /// A new leader, on the machine of this node, with nothing but what the API has; it judges who lives.
     pub fn lead(&mut self, me: &str) {
         let (timings, now) = (Timings::default(), self.now());
-        let health = Health::new(timings, me, now.monotonic);
+        let health = NodeHealth::new(timings, me, now.monotonic);
         let driver = Driver::new(controllers(&settings(me)), self.api.world().clone());
         self.driver = driver.judging(health, now);
         self.underway.clear();
@@ -102,7 +102,7 @@ impl Cluster {
     }
 
     /// Extenders answer, and all that follows from it is done.
-    pub fn answer(&mut self, answer: Answer) {
+    pub fn answer(&mut self, answer: ExtenderResponse) {
         self.step(Input::Consulted(answer));
         self.settle();
     }
@@ -110,20 +110,20 @@ impl Cluster {
     /// From now on servers of metrics answer so, also to what has been waiting.
     pub fn tell_metrics(
         &mut self,
-        metrics: impl Fn(&World, &inquiry::Question) -> inquiry::Answer + 'static,
+        metrics: impl Fn(&Cache, &metric_query::MetricQuery) -> metric_query::MetricResult + 'static,
     ) {
         self.metrics = Some(Box::new(metrics));
         std::mem::take(&mut self.inquiries).into_iter().for_each(|inquiry| self.inquire(inquiry));
     }
 
-    fn inquire(&mut self, inquiry: Inquiry) {
+    fn inquire(&mut self, inquiry: MetricsRequest) {
         let answer = |question| Some(self.metrics.as_ref()?(self.api.world(), question));
         let Some(answers) = inquiry.questions.iter().map(answer).collect() else {
             return self.inquiries.push(inquiry);
         };
         let namespace = &inquiry.autoscaler.namespace;
         let scale = inquiry.target.as_ref().map(|named| self.api.scale_of(namespace, named));
-        self.step(Input::Found(Box::new(Findings { inquiry, scale, answers })));
+        self.step(Input::Found(Box::new(MetricsResponse { inquiry, scale, answers })));
     }
 
     /// What the clocks say.
@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     /// Promises that were broken so far.
-    pub fn broken(&self) -> &[Promise] {
+    pub fn broken(&self) -> &[Invariant] {
         self.promises.broken()
     }
 
@@ -279,7 +279,7 @@ impl Cluster {
                 Action::Run { run, controller, key, calls } => {
                     self.promises.asked((controller, &key), &calls, self.api.world());
                     let results = Vec::with_capacity(calls.len());
-                    self.underway.push(Underway { run, controller, key, calls, results });
+                    self.underway.push(InFlightRun { run, controller, key, calls, results });
                 }
                 Action::Report(steps) => {
                     self.api.report(&User::system("controller:events"), steps);
@@ -311,7 +311,7 @@ impl Cluster {
             self.underway[index].results.push(result);
         }
         if self.underway[index].results.len() >= self.underway[index].calls.len() {
-            let Underway { run, controller, key, calls, results } = self.underway.remove(index);
+            let InFlightRun { run, controller, key, calls, results } = self.underway.remove(index);
             let done = |result: &CallResult| matches!(result, CallResult::Done { .. });
             let done = calls.into_iter().zip(&results).filter(|(_, result)| done(result));
             self.promises.done(controller, key, done.map(|(call, _)| call.step).collect());

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_controllers::World;
+use podium_controllers::Cache;
 use podium_controllers::autoscaler::Summaries;
-use podium_controllers::health::{Beat, Hearing, Timings};
+use podium_controllers::node_health::{Heartbeat, PeerTracker, Timings};
 use podium_controllers::pod::{Phase, Pod};
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{Now, ObjectKey, Propagation, Step};
@@ -22,13 +22,13 @@ pub struct Nodes {
     silent: BTreeSet<String>,
     /// How many pods have got an address.
     addresses: u32,
-    beats: Option<Beats>,
+    beats: Option<Heartbeats>,
 }
 
 /// Whom each node hears, where somebody judges.
-struct Beats {
+struct Heartbeats {
     timings: Timings,
-    hearings: BTreeMap<String, Hearing>,
+    hearings: BTreeMap<String, PeerTracker>,
     next: Duration,
 }
 
@@ -59,7 +59,7 @@ impl Nodes {
     /// Somebody judges from now on, and wants to hear the nodes. What they heard of each other, they still know.
     pub fn begin_to_beat(&mut self, timings: Timings, now: Duration) {
         let hearings = self.beats.take().map(|beats| beats.hearings).unwrap_or_default();
-        self.beats = Some(Beats { timings, hearings, next: now });
+        self.beats = Some(Heartbeats { timings, hearings, next: now });
     }
 
     /// When the nodes beat next.
@@ -68,7 +68,7 @@ impl Nodes {
     }
 
     /// Every node that is not silent says that it lives, if it is time to, and is heard by all others.
-    pub fn beat(&mut self, world: &World, now: Duration) -> Vec<Beat> {
+    pub fn beat(&mut self, world: &Cache, now: Duration) -> Vec<Heartbeat> {
         let Some(beats) = self.beats.as_mut().filter(|beats| beats.next <= now) else {
             return Vec::new();
         };
@@ -86,7 +86,7 @@ impl Nodes {
     }
 
     /// Each container `main` has its part of the load, and each `side` 64 MiB.
-    pub fn measure(&self, world: &World, asked: BTreeSet<Arc<str>>) -> Summaries {
+    pub fn measure(&self, world: &Cache, asked: BTreeSet<Arc<str>>) -> Summaries {
         let ready = world.all::<Pod>().filter(|(_, pod)| pod.ready()).count().max(1);
         let containers = json!([
             {"name": "main", "cpu": {"usageNanoCores": self.load_milli_cpu * 1_000_000 / ready as u64}},
@@ -103,7 +103,7 @@ impl Nodes {
     }
 
     /// What there is to do for pods.
-    pub fn tasks(&self, world: &World) -> Vec<Task> {
+    pub fn tasks(&self, world: &Cache) -> Vec<Task> {
         let mut tasks = Vec::new();
         for (key, pod) in world.all::<Pod>() {
             if world.node(&pod.node).is_none() || self.silent.contains(&*pod.node) {
@@ -150,9 +150,9 @@ impl Nodes {
     }
 }
 
-impl Beats {
-    fn hearing(&mut self, node: &str) -> &mut Hearing {
+impl Heartbeats {
+    fn hearing(&mut self, node: &str) -> &mut PeerTracker {
         let timings = self.timings;
-        self.hearings.entry(node.to_owned()).or_insert_with(|| Hearing::new(timings))
+        self.hearings.entry(node.to_owned()).or_insert_with(|| PeerTracker::new(timings))
     }
 }

@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
 use podium_gateway::table::{
-    Action, Backend, Edit, Filter, NewPath, Place, Redirect, Target, names_a_hop,
+    Action, Backend, Filter, HeaderEdit, NewPath, Redirect, Target, UrlRewrite, names_a_hop,
 };
 use podium_types::gateway::target;
 use podium_types::object;
 use serde_json::Value;
 
 use super::unsupported;
-use crate::draft::{Draft, Flaw, items, route_name, text};
+use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
 use crate::gateway::not_granted;
 
 /// Reads the rules of one route.
 pub(super) struct Reader<'a, 'b> {
-    pub(super) draft: &'a mut Draft<'b>,
+    pub(super) draft: &'a mut TableBuilder<'b>,
     pub(super) kind: &'static str,
     pub(super) route: &'a Value,
-    pub(super) unresolved: &'a mut Option<Flaw>,
+    pub(super) unresolved: &'a mut Option<RouteProblem>,
 }
 
 impl Reader<'_, '_> {
-    pub(super) fn action(&mut self, rule: &Value) -> Result<Action, Flaw> {
+    pub(super) fn action(&mut self, rule: &Value) -> Result<Action, RouteProblem> {
         if let Some(field) = ["retry", "sessionPersistence"].iter().find(|it| !rule[**it].is_null())
         {
             return Err(unsupported(field, "not supported"));
@@ -62,7 +62,7 @@ impl Reader<'_, '_> {
     }
 
     /// Of a rule, or of one of its backends; none if one of them is an extension, of which there is none.
-    fn filters(&mut self, of: &Value, rule: &Value) -> Result<Option<Vec<Filter>>, Flaw> {
+    fn filters(&mut self, of: &Value, rule: &Value) -> Result<Option<Vec<Filter>>, RouteProblem> {
         let mut filters = Vec::new();
         for said in items(of, "filters") {
             let kind = text(said, "type");
@@ -111,13 +111,13 @@ fn number<T: TryFrom<u64>>(said: &Value) -> Option<T> {
 }
 
 /// `1h30m`, `500ms`; zero stands for none (GEP-2257).
-fn limit(said: &str) -> Result<Duration, Flaw> {
+fn limit(said: &str) -> Result<Duration, RouteProblem> {
     let parsed = said.parse::<jiff::SignedDuration>().ok().and_then(|it| it.try_into().ok());
     let parsed = if said.is_empty() { Some(Duration::ZERO) } else { parsed };
     parsed.ok_or_else(|| unsupported("timeouts", format!("{said:?} is no duration")))
 }
 
-fn edits(said: &Value) -> Result<Vec<Edit>, Flaw> {
+fn edits(said: &Value) -> Result<Vec<HeaderEdit>, RouteProblem> {
     let name = |name: &str| {
         let valid = name.parse::<HeaderName>().ok().map(|name| name.to_string());
         let valid = valid.filter(|name| !names_a_hop(name) && name != "content-length");
@@ -127,15 +127,15 @@ fn edits(said: &Value) -> Result<Vec<Edit>, Flaw> {
     let pair = |it: &Value| {
         let value = text(it, "value");
         value.parse::<HeaderValue>().map_err(|why| unsupported("filters", why))?;
-        Ok::<_, Flaw>((name(text(it, "name"))?, value.to_owned()))
+        Ok::<_, RouteProblem>((name(text(it, "name"))?, value.to_owned()))
     };
-    let set = items(said, "set").iter().map(|it| pair(it).map(|(n, v)| Edit::Set(n, v)));
-    let add = items(said, "add").iter().map(|it| pair(it).map(|(n, v)| Edit::Add(n, v)));
+    let set = items(said, "set").iter().map(|it| pair(it).map(|(n, v)| HeaderEdit::Set(n, v)));
+    let add = items(said, "add").iter().map(|it| pair(it).map(|(n, v)| HeaderEdit::Add(n, v)));
     let remove = items(said, "remove").iter().filter_map(Value::as_str);
-    set.chain(add).chain(remove.map(|it| name(it).map(Edit::Remove))).collect()
+    set.chain(add).chain(remove.map(|it| name(it).map(HeaderEdit::Remove))).collect()
 }
 
-fn place(said: &Value, rule: &Value) -> Result<Place, Flaw> {
+fn place(said: &Value, rule: &Value) -> Result<UrlRewrite, RouteProblem> {
     let value = |field: &str| {
         let path = text(&said["path"], field);
         let is_path = path.starts_with('/') && !path.contains(['?', '#']);
@@ -155,10 +155,10 @@ fn place(said: &Value, rule: &Value) -> Result<Place, Flaw> {
     if host.as_ref().is_some_and(|host| host.starts_with('*')) {
         return Err(unsupported("filters", "a hostname may be no wildcard here"));
     }
-    Ok(Place { host, path })
+    Ok(UrlRewrite { host, path })
 }
 
-fn redirect(said: &Value, rule: &Value) -> Result<Redirect, Flaw> {
+fn redirect(said: &Value, rule: &Value) -> Result<Redirect, RouteProblem> {
     Ok(Redirect {
         status: number(&said["statusCode"]).unwrap_or(302),
         is_secure: said["scheme"].as_str().map(|scheme| scheme == "https"),

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use http::HeaderName;
 use podium_gateway::path;
-use podium_gateway::table::{Condition, Text, expression};
+use podium_gateway::table::{Condition, StringMatch, expression};
 use serde_json::Value;
 
 use super::{EXPRESSIONS_MAX, unsupported};
-use crate::draft::{Flaw, items, text};
-use crate::sites::{PathKind, Precision};
+use crate::builder::{RouteProblem, items, text};
+use crate::virtual_hosts::{PathKind, Specificity};
 
 const EXPRESSION: &str = "RegularExpression";
 /// As Gateway API has it for paths. Three bytes can take kilobytes before the size of the whole is known.
@@ -20,11 +20,11 @@ pub(super) fn read(
     kind: &str,
     rule: &Value,
     left: &mut usize,
-) -> Result<Vec<(Vec<Condition>, Precision)>, Flaw> {
+) -> Result<Vec<(Vec<Condition>, Specificity)>, RouteProblem> {
     let said = items(rule, "matches");
     let all = if said.is_empty() { &[Value::Null] } else { said };
     let one = |said: &Value| {
-        let mut found = Match { conditions: Vec::new(), precision: Precision::default(), left };
+        let mut found = Match { conditions: Vec::new(), precision: Specificity::default(), left };
         if kind == "GRPCRoute" { found.call(&said["method"]) } else { found.path(said) }?;
         found.precision.headers = found.named(items(said, "headers"), true)?;
         found.precision.parameters = found.named(items(said, "queryParams"), false)?;
@@ -35,7 +35,7 @@ pub(super) fn read(
 
 struct Match<'a> {
     conditions: Vec<Condition>,
-    precision: Precision,
+    precision: Specificity,
     left: &'a mut usize,
 }
 
@@ -45,7 +45,7 @@ impl Match<'_> {
         let normal = || path::normal(value).ok_or_else(|| format!("{value:?} is no path"));
         let (kind, condition) = match text(&said["path"], "type") {
             EXPRESSION => (PathKind::Expression, Condition::Path(self.like(value)?)),
-            "Exact" => (PathKind::Exact, Condition::Path(Text::Exact(normal()?.into()))),
+            "Exact" => (PathKind::Exact, Condition::Path(StringMatch::Exact(normal()?.into()))),
             _ => (PathKind::Prefix, Condition::Prefix(normal()?.trim_end_matches('/').into())),
         };
         (self.precision.path, self.precision.path_bytes) =
@@ -68,11 +68,11 @@ impl Match<'_> {
             ("", "") => Condition::Prefix(String::new()),
             (_, "") if is_exact => Condition::Prefix(format!("/{service}")),
             _ if is_exact && !service.is_empty() => {
-                Condition::Path(Text::Exact(format!("/{service}/{method}")))
+                Condition::Path(StringMatch::Exact(format!("/{service}/{method}")))
             }
             _ => Condition::Path(self.like(&format!("/{}/{}", any(service), any(method)))?),
         };
-        let is_grpc = Text::Like("application/grpc.*".to_owned());
+        let is_grpc = StringMatch::Like("application/grpc.*".to_owned());
         self.conditions.extend([path, Condition::Header("content-type".to_owned(), is_grpc)]);
         Ok(())
     }
@@ -89,7 +89,8 @@ impl Match<'_> {
             }
             if names.insert(name.clone()) {
                 let is_like = said["type"] == EXPRESSION;
-                let text = if is_like { self.like(value)? } else { Text::Exact(value.to_owned()) };
+                let text =
+                    if is_like { self.like(value)? } else { StringMatch::Exact(value.to_owned()) };
                 let condition = if are_headers { Condition::Header } else { Condition::Query };
                 self.conditions.push(condition(name, text));
             }
@@ -97,7 +98,7 @@ impl Match<'_> {
         Ok(names.len())
     }
 
-    fn like(&mut self, pattern: &str) -> Result<Text, String> {
+    fn like(&mut self, pattern: &str) -> Result<StringMatch, String> {
         if pattern.len() > PATTERN_BYTES_MAX {
             return Err(format!("a regular expression may have {PATTERN_BYTES_MAX} bytes"));
         }
@@ -106,7 +107,7 @@ impl Match<'_> {
         })?;
         let pattern = podium_types::re2::translate(pattern)?;
         expression(&pattern)?;
-        Ok(Text::Like(pattern))
+        Ok(StringMatch::Like(pattern))
     }
 }
 

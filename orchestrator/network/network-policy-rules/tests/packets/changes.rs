@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use podium_dataplane::filter::Reason;
-use podium_network_policy_rules::{Closed, RULES_MAX};
+use podium_dataplane::network_policy::DropReason;
+use podium_network_policy_rules::{DenyReason, RULES_MAX};
 use serde_json::{Value, json};
 
 use crate::lan::{Lan, listen, send, senders};
@@ -19,9 +19,9 @@ pub(crate) fn named(name: &str) -> Value {
 }
 
 /// Ends those who send, also when the test has failed.
-struct Until<'a>(&'a AtomicBool);
+struct StopGuard<'a>(&'a AtomicBool);
 
-impl Drop for Until<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -42,7 +42,7 @@ fn nothing_forbidden_passes_while_policies_change_and_nodes_restart() {
         (listen(&lan.pods[1].namespace, 0), listen(&lan.pods[3].namespace, 0));
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _until = Until(&is_over);
+        let _until = StopGuard(&is_over);
         scope.spawn(|| {
             rustix::thread::sched_setaffinity(None, &all_processors).expect("beside the changes");
             while !is_over.load(Ordering::Relaxed) {
@@ -59,7 +59,7 @@ fn nothing_forbidden_passes_while_policies_change_and_nodes_restart() {
         }
     });
     assert!(senders(&server).is_empty());
-    for reason in [Reason::Ingress, Reason::Egress] {
+    for reason in [DropReason::Ingress, DropReason::Egress] {
         assert!(
             lan.nodes[0].has_dropped(lan.pods[1].addresses[1], addresses[1], 80, reason),
             "{reason:?}"
@@ -123,7 +123,7 @@ fn a_new_pod_is_closed_until_it_is_known_and_inherits_nothing_with_its_address()
     let [_, compiled] = lan.program_nodes();
     assert_eq!(
         compiled.closed.values().collect::<Vec<_>>(),
-        [&Closed::Inherited(lan.pods[3].addresses[0])]
+        [&DenyReason::Inherited(lan.pods[3].addresses[0])]
     );
     assert_eq!((heard(&lan), open(&lan, 3, 4), open(&lan, 4, 3)), (0, [false; 2], [false; 2]));
     lan.program();

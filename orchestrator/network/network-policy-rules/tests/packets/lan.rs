@@ -12,16 +12,16 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Instant;
 
-use podium_dataplane::filter::{self, Filter, Reason, Surroundings};
+use podium_dataplane::network_policy::{self, DropReason, NetworkRanges, PolicyFilter};
 use podium_dataplane::overlay::OverlayMode;
 use podium_dataplane::{
     Dataplane, DataplaneConfig, FamilyConfig, NODE_LINK, PodLink, link_name, node_address,
 };
 use podium_link::Cidr;
 use podium_link::netlink::Netlink;
-use podium_network_policy::roster::{self, Asked, Listed, PodRoster};
+use podium_network_policy::pod_roster::{self, PodRoster, ReferencedFields, RosterPod};
 use podium_network_policy::{Identity, Labels, Policy};
-use podium_network_policy_rules::{Cluster, Compiled, Compiler, Named};
+use podium_network_policy_rules::{ByName, Cluster, CompiledRules, Compiler};
 use serde_json::{Value, json};
 
 use crate::model::{self, NAMESPACES};
@@ -67,8 +67,8 @@ impl Pod {
 pub(crate) struct Node {
     pub(crate) namespace: Namespace,
     pub(crate) dataplane: Dataplane,
-    pub(crate) surroundings: Surroundings,
-    filter: Filter,
+    pub(crate) surroundings: NetworkRanges,
+    filter: PolicyFilter,
     compiler: Compiler,
 }
 
@@ -91,9 +91,9 @@ impl Node {
             netlink.add_veth(NODE_LINK, "other-end", own.as_fd(), 1500).expect("the node's link");
             configure("other-end", &[]);
             let config = DataplaneConfig { families: vec![family(0), family(1)], mtu_bytes: 1500 };
-            (Dataplane::open(config).expect("a data path"), Filter::open().expect("a filter"))
+            (Dataplane::open(config).expect("a data path"), PolicyFilter::open().expect("a filter"))
         });
-        let surroundings = Surroundings {
+        let surroundings = NetworkRanges {
             node_pods: node_pods.into(),
             cluster_pods: cluster_pods.into(),
             services: services.into(),
@@ -106,13 +106,19 @@ impl Node {
 
     /// Forgets all, as a new process has.
     pub(crate) fn restart(&mut self) {
-        self.filter = self.namespace.run(Filter::open).expect("a filter");
+        self.filter = self.namespace.run(PolicyFilter::open).expect("a filter");
         self.compiler = Compiler::default();
     }
 
     /// Whether the filter tells of a packet that it has dropped.
-    pub(crate) fn has_dropped(&self, from: IpAddr, to: IpAddr, port: u16, reason: Reason) -> bool {
-        let drops = self.namespace.run(filter::drops).expect("drops");
+    pub(crate) fn has_dropped(
+        &self,
+        from: IpAddr,
+        to: IpAddr,
+        port: u16,
+        reason: DropReason,
+    ) -> bool {
+        let drops = self.namespace.run(network_policy::drops).expect("drops");
         let is_counted = drops.totals.iter().any(|(of, packets)| *of == reason && *packets > 0);
         let mut recent = drops.recent.iter().filter(|it| it.packets > 0);
         is_counted
@@ -127,9 +133,9 @@ pub(crate) struct Lan {
     /// 0 to 2 on the first node, 3 to 5 on the second.
     pub(crate) pods: Vec<Pod>,
     pub(crate) stranger: Namespace,
-    pub(crate) namespaces: Named<Labels>,
+    pub(crate) namespaces: ByName<Labels>,
     pub(crate) policies: Vec<Value>,
-    rosters: Named<PodRoster>,
+    rosters: ByName<PodRoster>,
 }
 
 impl Lan {
@@ -162,7 +168,7 @@ impl Lan {
             stranger,
             namespaces,
             policies: Vec::new(),
-            rosters: Named::new(),
+            rosters: ByName::new(),
         };
         for number in 0..6 {
             let pod = lan.start(number, &format!("pod{number}"));
@@ -206,22 +212,22 @@ impl Lan {
     }
 
     /// Does what the leader does, and then what the nodes do.
-    pub(crate) fn program(&mut self) -> [Compiled; 2] {
+    pub(crate) fn program(&mut self) -> [CompiledRules; 2] {
         let typed: Vec<_> = self
             .policies
             .iter()
             .map(|it| serde_json::from_value(it.clone()).expect("a policy"))
             .collect();
-        let asked = Asked::by(typed.iter());
+        let asked = ReferencedFields::by(typed.iter());
         for (number, node) in self.nodes.iter().enumerate() {
             let listed = |pod: &Pod| {
                 let whole = Identity::of(&pod.object);
                 let identity =
                     asked.identity(&whole.namespace, &whole.labels, whole.ports.iter().cloned());
-                (identity, Listed { uid: pod.uid().to_owned(), addresses: pod.addresses.into() })
+                (identity, RosterPod { uid: pod.uid().to_owned(), addresses: pod.addresses.into() })
             };
             let ranges: Vec<_> = node.surroundings.node_pods.iter().map(Cidr::to_string).collect();
-            let identities = roster::identities(
+            let identities = pod_roster::identities(
                 &ranges,
                 self.pods.iter().filter(|it| it.node == number).map(listed),
             );
@@ -236,7 +242,7 @@ impl Lan {
     }
 
     /// The nodes alone, with the rosters that they have.
-    pub(crate) fn program_nodes(&mut self) -> [Compiled; 2] {
+    pub(crate) fn program_nodes(&mut self) -> [CompiledRules; 2] {
         let policies = self.policies.iter().map(Policy::of);
         let policies = policies
             .map(|it| (format!("{}/{}", it.namespace, it.name).into(), Arc::new(it)))

@@ -8,12 +8,12 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use podium_network_policy::{Party, Policy, Protocol, judge};
+use podium_network_policy::{ConnectionEnd, Policy, Protocol, judge};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
 use serde_json::{Value, json};
 
 use crate::lan::{Lan, STRANGER, both, listen, machine, send, senders};
-use crate::model::{PORTS, PROTOCOLS, World, namespace_of};
+use crate::model::{PORTS, PROTOCOLS, PolicyModel, namespace_of};
 use crate::namespace::Namespace;
 
 /// In the gate; `PODIUM_MATRICES` asks for so many others.
@@ -129,16 +129,16 @@ fn verdict(
     let party = |address| match lan.pods.iter().position(|pod| pod.addresses.contains(&address)) {
         Some(number) => {
             let namespace = json!({"metadata": {"labels": *lan.namespaces[namespace_of(number)]}});
-            Party::pod(&lan.pods[number].object, &namespace, address)
+            ConnectionEnd::pod(&lan.pods[number].object, &namespace, address)
         }
-        None => Party::address(address),
+        None => ConnectionEnd::address(address),
     };
     let protocol = Protocol::named(PROTOCOLS[protocol]).expect("a protocol");
     judge(policies, &party(client), &party(server), protocol, port).passes()
 }
 
 /// Gives how many connections were allowed, and how many were not.
-fn try_all(lan: &Lan, hosts: &[Host], world: &World, seed: u64) -> (usize, usize) {
+fn try_all(lan: &Lan, hosts: &[Host], world: &PolicyModel, seed: u64) -> (usize, usize) {
     let policies: Vec<_> = lan.policies.iter().map(Policy::of).collect();
     let each =
         |address| (0..PROTOCOLS.len()).flat_map(move |it| PORTS.map(|port| (address, it, port)));
@@ -194,7 +194,8 @@ fn all_pairs_of_pods_do_what_a_model_of_the_policies_says() {
     let addresses: Vec<_> = lan.pods.iter().map(|pod| pod.addresses.to_vec()).collect();
     let (mut passed, mut dropped) = (0, 0);
     for seed in seeds.clone() {
-        let world = World::draw(seed, &addresses, [STRANGER, machine(0)].map(both).as_flattened());
+        let world =
+            PolicyModel::draw(seed, &addresses, [STRANGER, machine(0)].map(both).as_flattened());
         for (pod, labels) in lan.pods.iter_mut().zip(&world.pods) {
             pod.object["metadata"]["labels"] = json!(labels);
         }

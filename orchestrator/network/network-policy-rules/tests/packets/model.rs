@@ -19,9 +19,9 @@ const NAMES: [&str; 3] = ["web", "feed", "calls"];
 type Labels = BTreeMap<&'static str, &'static str>;
 
 /// `SplitMix64`.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, count: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -220,19 +220,19 @@ fn named(pod: usize, protocol: usize) -> Option<u16> {
 }
 
 /// Labels and policies for some pods.
-pub(crate) struct World {
+pub(crate) struct PolicyModel {
     pub(crate) namespaces: BTreeMap<&'static str, Labels>,
     pub(crate) pods: Vec<Labels>,
     addresses: Vec<Vec<IpAddr>>,
     policies: Vec<Policy>,
 }
 
-impl World {
+impl PolicyModel {
     /// For pods with these addresses. Blocks are drawn around those, and around `others`.
     pub(crate) fn draw(seed: u64, addresses: &[Vec<IpAddr>], others: &[IpAddr]) -> Self {
-        let mut dice = Dice(seed);
+        let mut dice = Rng(seed);
         let all = [&addresses.concat(), others].concat();
-        let policy = |dice: &mut Dice| Policy {
+        let policy = |dice: &mut Rng| Policy {
             namespace: namespace_of(dice.below(6)),
             pods: dice.selector(),
             types: dice.pick::<&[&str]>(&[&["Ingress"], &["Egress"], &["Ingress", "Egress"]]),

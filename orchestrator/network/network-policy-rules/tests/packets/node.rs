@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 
-use podium_dataplane::filter::Reason;
+use podium_dataplane::network_policy::DropReason;
 use podium_dataplane::overlay::{OverlayMode, VXLAN_PORT};
 use podium_dataplane::{Endpoint, Protocol, ServiceAddress, ServiceTable};
 use podium_link::Cidr;
@@ -63,7 +63,7 @@ fn a_stranger_reaches_published_ports_and_no_address_of_a_pod_or_service() {
     for (family, stranger) in both(STRANGER).into_iter().enumerate() {
         for address in [lan.pods[0].addresses[family], both(SERVICE)[family]] {
             assert!(!reaches(&lan, address), "{address}");
-            assert!(lan.nodes[0].has_dropped(stranger, address, 80, Reason::Stranger));
+            assert!(lan.nodes[0].has_dropped(stranger, address, 80, DropReason::Stranger));
         }
         assert!(reaches(&lan, both(DOOR)[family]));
     }
@@ -97,7 +97,7 @@ fn a_pod_sends_from_its_own_address_only() {
         liar.run(|| configure("eth0", &[Cidr::new(stolen, 128)]));
         send(&liar.run(|| UdpSocket::bind((stolen, 0))).expect("bind"), to, 80);
         assert_eq!(lan.arrived(&server), [] as [IpAddr; 0]);
-        assert!(lan.nodes[0].has_dropped(stolen, to, 80, Reason::Source));
+        assert!(lan.nodes[0].has_dropped(stolen, to, 80, DropReason::Source));
     }
 }
 

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use podium_dns::{Backend, Port, Service, ServiceKind};
-use podium_uplink::follow::{Id, News, with_gone};
+use podium_uplink::informer::{Id, InformerEvent, with_gone};
 use serde::Deserialize;
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Catalogue {
+pub(super) struct DnsIndex {
     /// What each service stands for, and its ports.
     services: BTreeMap<Id, (ServiceKind, Vec<Port>)>,
     /// The ready endpoints, by their service and the name of their slice.
@@ -18,9 +18,9 @@ pub(super) struct Catalogue {
     owners: BTreeMap<Id, String>,
 }
 
-impl Catalogue {
+impl DnsIndex {
     /// Returns the services whose names may have changed.
-    pub(super) fn take_services(&mut self, news: &News) -> BTreeSet<Id> {
+    pub(super) fn take_services(&mut self, news: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
         for (id, service) in with_gone::<StoredService>(news, self.services.keys()) {
             match service.map(|it| it.spec.read()) {
@@ -33,7 +33,7 @@ impl Catalogue {
     }
 
     /// Returns the services whose names may have changed.
-    pub(super) fn take_slices(&mut self, news: &News) -> BTreeSet<Id> {
+    pub(super) fn take_slices(&mut self, news: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
         for (id, slice) in with_gone::<StoredSlice>(news, self.owners.keys()) {
             if let Some(before) = self.owners.remove(&id) {

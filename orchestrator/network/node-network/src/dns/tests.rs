@@ -28,7 +28,7 @@ struct Node {
 impl Node {
     async fn start(domain: &str) -> Self {
         let store = Arc::new(EphemeralStore::default());
-        let names = Names::new(Zone::new(domain, &[]), Arc::default());
+        let names = DnsResolver::new(Zone::new(domain, &[]), Arc::default());
         let pods = "10.244.0.0/16".parse().expect("a range");
         tokio::spawn(keep(store.clone(), names.clone(), pods, watch::channel(Vec::new()).1));
         let address = loop {

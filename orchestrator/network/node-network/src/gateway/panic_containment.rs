@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use podium_node_common::quarantine;
 use podium_store::{Revision, View};
 use podium_types::ObjectKey;
-use podium_types::containment::{Panic, contain};
 use podium_types::gateway::{GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
 use podium_types::kind::resources::INGRESSES;
+use podium_types::panic_containment::{Panic, contain};
 
 pub(super) const COMPONENT: &str = "gateway";
 
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn bisection_omits_only_the_objects_that_panic() {
-        podium_types::containment::enable();
+        podium_types::panic_containment::enable();
         let suspects = ["a", "b", "c", "d", "e"].map(Arc::from).into();
         let (hidden, culprits) = bisect(suspects, |hidden| {
             assert!(

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use podium_api::client::SharedClient;
-use podium_api::seams::Clock;
-use podium_gateway::control::{Order, Remote};
+use podium_api::host_traits::Clock;
+use podium_gateway::control::{ControlClient, ControlRequest};
 use podium_gateway::table::{Endpoints, Table};
 use podium_node_common::events;
 use podium_types::Severity;
@@ -35,8 +35,8 @@ pub fn serve() -> ExitCode {
 }
 
 /// What it says of itself; nothing, if it does not run.
-pub async fn ask(order: &Order) -> io::Result<String> {
-    match Remote::find(Path::new(SOCKET)).await {
+pub async fn ask(order: &ControlRequest) -> io::Result<String> {
+    match ControlClient::find(Path::new(SOCKET)).await {
         Some(mut remote) => remote.ask(order).await,
         None => Ok(String::new()),
     }
@@ -48,7 +48,7 @@ pub struct Process {
     /// For Events.
     client: SharedClient,
     clock: Arc<dyn Clock>,
-    remote: Option<Remote>,
+    remote: Option<ControlClient>,
     /// What it is to have; none before that is known.
     table: Option<Table>,
     endpoints: Endpoints,
@@ -66,7 +66,7 @@ impl Process {
 
     /// Takes over the one that an earlier node has left.
     pub(super) async fn adopt(&mut self) {
-        self.remote = Remote::find(Path::new(SOCKET)).await;
+        self.remote = ControlClient::find(Path::new(SOCKET)).await;
     }
 
     /// When it returns, no process serves by anything older.
@@ -75,7 +75,7 @@ impl Process {
             return self.place(endpoints).await;
         }
         (self.table, self.endpoints) = (Some(table.clone()), endpoints.clone());
-        self.tell(Order::Serve(table, endpoints)).await;
+        self.tell(ControlRequest::Serve(table, endpoints)).await;
         if !self.is_wanted() {
             self.remote = None;
         }
@@ -86,7 +86,7 @@ impl Process {
         endpoints.retain(|name, addresses| self.endpoints.get(name) != Some(addresses));
         if !endpoints.is_empty() {
             self.endpoints.extend(endpoints.clone());
-            self.tell(Order::Place(endpoints)).await;
+            self.tell(ControlRequest::Place(endpoints)).await;
         }
     }
 
@@ -109,16 +109,20 @@ impl Process {
     /// Starts it, and gives it all that it is to have.
     pub(super) async fn revive(&mut self) {
         self.may_start = Instant::now().saturating_add(START_PAUSE);
-        let started = async { Remote::start(&std::env::current_exe()?, Path::new(SOCKET)).await };
+        let started =
+            async { ControlClient::start(&std::env::current_exe()?, Path::new(SOCKET)).await };
         match started.await {
             Ok(remote) => self.remote = Some(remote),
             Err(error) => return self.complain(format!("its process does not start: {error}")),
         }
-        self.tell(Order::Serve(self.table.clone().unwrap_or_default(), self.endpoints.clone()))
-            .await;
+        self.tell(ControlRequest::Serve(
+            self.table.clone().unwrap_or_default(),
+            self.endpoints.clone(),
+        ))
+        .await;
     }
 
-    async fn tell(&mut self, order: Order) {
+    async fn tell(&mut self, order: ControlRequest) {
         let Some(remote) = &mut self.remote else { return };
         match remote.ask(&order).await {
             Ok(troubles) => self.complain(troubles.chars().take(512).collect()),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use podium_api::client::SharedClient;
-use podium_api::{Pipeline, User, calls};
+use podium_api::{Pipeline, User, step_executor};
 use podium_gateway_routes::Plan;
 use podium_node_common::events;
 use tokio::sync::{Notify, watch};
@@ -56,7 +56,7 @@ async fn write(
             }
         }
         let plan = Arc::clone(&plans.borrow_and_update());
-        let made = calls::make_all(&pipeline, &user, plan.steps.clone()).await;
+        let made = step_executor::make_all(&pipeline, &user, plan.steps.clone()).await;
         // An object that has changed meanwhile brings about another plan by itself.
         let refusal = made.into_iter().filter_map(Result::err).find(|it| it.code != 409);
         is_behind = refusal.is_some();

@@ -8,33 +8,33 @@ use podium_gateway_routes::Cluster;
 use podium_store::{Record, View};
 use podium_types::kind::resources::{ENDPOINT_SLICES, SERVICES};
 use podium_types::{GroupResource, ObjectKey, object};
-use podium_uplink::follow::News;
+use podium_uplink::informer::InformerEvent;
 use serde::Deserialize;
 use serde_json::Value;
 
 /// Keys of the store, whether there was an object or not.
 #[derive(Debug, Default)]
-pub(super) struct Read {
+pub(super) struct ReadSet {
     keys: BTreeSet<String>,
     prefixes: BTreeSet<String>,
 }
 
-impl Read {
+impl ReadSet {
     pub(super) fn includes(&self, key: &str) -> bool {
         self.keys.contains(key) || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 }
 
 /// See the module.
-pub(super) struct Reading<'a> {
+pub(super) struct TrackingReader<'a> {
     view: &'a View,
     slices: Option<&'a Slices>,
-    read: RefCell<Read>,
+    read: RefCell<ReadSet>,
     /// Keys that lists omit.
     hidden: BTreeSet<Arc<str>>,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> TrackingReader<'a> {
     /// A table is made without slices.
     pub(super) fn new(view: &'a View, slices: Option<&'a Slices>) -> Self {
         Self { view, slices, read: RefCell::default(), hidden: BTreeSet::new() }
@@ -44,7 +44,7 @@ impl<'a> Reading<'a> {
         Self { hidden, ..self }
     }
 
-    pub(super) fn into_read(self) -> Read {
+    pub(super) fn into_read(self) -> ReadSet {
         self.read.into_inner()
     }
 }
@@ -55,7 +55,7 @@ fn parse(record: &Arc<Record>) -> Option<Value> {
     Some(object)
 }
 
-impl Cluster for Reading<'_> {
+impl Cluster for TrackingReader<'_> {
     fn list(&self, resource: &GroupResource, namespace: Option<&str>) -> Vec<Value> {
         let prefix = ObjectKey::prefix(resource, namespace);
         let records = self.view.range(&prefix).filter(|it| !self.hidden.contains(&it.key));
@@ -83,16 +83,16 @@ pub(super) struct Slices(BTreeMap<ObjectKey, BTreeSet<Arc<str>>>);
 
 impl Slices {
     /// Gives the Services whose slices have changed, unless all is news.
-    pub(super) fn observe(&mut self, news: &News) -> BTreeSet<ObjectKey> {
+    pub(super) fn observe(&mut self, news: &InformerEvent) -> BTreeSet<ObjectKey> {
         let (prefix, mut touched) = (ObjectKey::prefix(&ENDPOINT_SLICES, None), BTreeSet::new());
         match news {
-            News::All(records) => {
+            InformerEvent::All(records) => {
                 self.0.clear();
                 for record in records.iter().filter(|it| it.key.starts_with(&prefix)) {
                     self.add(record);
                 }
             }
-            News::Changes(events) => {
+            InformerEvent::Changes(events) => {
                 for event in events.iter().filter(|it| it.key.starts_with(&prefix)) {
                     touched.extend(event.previous.as_deref().and_then(|it| self.remove(it)));
                     touched.extend(event.record.as_deref().and_then(|it| self.add(it)));
@@ -121,10 +121,10 @@ impl Slices {
 
 fn service_of(slice: &Record) -> Option<ObjectKey> {
     #[derive(Deserialize)]
-    struct Head {
+    struct PartialObject {
         metadata: Value,
     }
-    let Head { metadata } = serde_json::from_slice(&slice.value).ok()?;
+    let PartialObject { metadata } = serde_json::from_slice(&slice.value).ok()?;
     let name = metadata["labels"]["kubernetes.io/service-name"].as_str()?;
     Some(ObjectKey::new(SERVICES, metadata["namespace"].as_str()?, name))
 }
@@ -135,7 +135,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use podium_uplink::follow::Follower;
+    use podium_uplink::informer::Informer;
 
     #[tokio::test]
     async fn a_slice_is_found_by_the_service_that_it_names_now() {
@@ -149,7 +149,7 @@ mod tests {
         // A follower says nothing of a store that nobody has written to.
         put(3, "/other", String::new()).await;
         let (mut all, mut slices) =
-            (Follower::new(Arc::clone(&store), String::new()), Slices::default());
+            (Informer::new(Arc::clone(&store), String::new()), Slices::default());
         slices.observe(&all.next().await);
         let [a, b] = ["a", "b"].map(|name| ObjectKey::new(SERVICES, "shop", name));
         for (number, service, touched) in [(1, &a, 1), (2, &b, 2)] {
@@ -160,7 +160,7 @@ mod tests {
             assert_eq!(slices.observe(&all.next().await).len(), touched);
         }
         let view = store.local();
-        let reading = Reading::new(&view, Some(&slices));
+        let reading = TrackingReader::new(&view, Some(&slices));
         assert_eq!((reading.slices(&a).len(), reading.slices(&b).len()), (0, 1));
         assert_eq!(reading.get(&a), None);
         let read = reading.into_read();

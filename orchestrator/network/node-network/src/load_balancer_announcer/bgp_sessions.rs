@@ -5,16 +5,16 @@ use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use podium_announce::bgp::{Path, Peer, Routes, speak};
+use podium_announce::bgp::{PathAttributes, Peer, Routes, speak};
 use podium_controllers::selector::selects;
 use podium_types::k8s::api::core::v1::Node;
-use podium_types::kinds::podium::address_pool::{Announce, community};
+use podium_types::kinds::podium::address_pool::{AnnounceMode, community};
 use podium_types::kinds::podium::bgp_peer::BgpPeer;
-use podium_uplink::follow::Id;
+use podium_uplink::informer::Id;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-use super::Mine;
+use super::AssignedAddresses;
 
 /// See the module.
 #[derive(Default)]
@@ -41,11 +41,11 @@ impl Drop for Speaker {
 
 impl Routers {
     /// Has all routers told these. A node in doubt may be cut off from the pods, or be all that is left.
-    pub(super) fn tell(&self, mine: &Mine, last_resort: bool) {
-        let routed = mine.iter().filter(|(_, given)| given.announce == Announce::Bgp);
+    pub(super) fn tell(&self, mine: &AssignedAddresses, last_resort: bool) {
+        let routed = mine.iter().filter(|(_, given)| given.announce == AnnounceMode::Bgp);
         let routes = routed.map(|(address, given)| {
             let communities = given.communities.iter().filter_map(|it| community(it)).collect();
-            (*address, Path { communities, last_resort })
+            (*address, PathAttributes { communities, last_resort })
         });
         let routes: Routes = routes.collect();
         if *self.routes.borrow() != routes {

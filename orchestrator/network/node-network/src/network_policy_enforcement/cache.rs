@@ -5,46 +5,46 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use podium_dataplane::link_name;
-use podium_network_policy::roster::PodRoster;
+use podium_network_policy::pod_roster::PodRoster;
 use podium_network_policy::{Identity, Labels, Policy, labels_of};
-use podium_network_policy_rules::{Cluster, Named, Pod};
+use podium_network_policy_rules::{ByName, Cluster, Pod};
 use podium_node_common::quarantine;
 use podium_store::{Record, Revision, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
-use podium_uplink::directory;
-use podium_uplink::follow::News;
+use podium_uplink::informer::InformerEvent;
+use podium_uplink::machine_directory;
 use serde_json::Value;
 
-use super::{Attached, Links, Look};
+use super::{AttachedPod, Links, ReconcileInputs};
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Sight {
-    policies: Kept<Policy>,
-    namespaces: Kept<Labels>,
-    rosters: Kept<PodRoster>,
+pub(super) struct PolicyCache {
+    policies: PrefixCache<Policy>,
+    namespaces: PrefixCache<Labels>,
+    rosters: PrefixCache<PodRoster>,
     /// The addresses of each, and whether it serves the API.
-    machines: Kept<(Vec<IpAddr>, bool)>,
+    machines: PrefixCache<(Vec<IpAddr>, bool)>,
     /// Those of all machines.
     addresses: Arc<BTreeSet<IpAddr>>,
     /// This machine's among them, which it knows before the store does.
     own: Vec<IpAddr>,
     api: Vec<SocketAddr>,
     /// By their links. One that is deleted while it still runs stays who it was.
-    pods: BTreeMap<String, Seen>,
+    pods: BTreeMap<String, CachedPod>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct CachedPod {
     key: Option<String>,
     revision: Option<Revision>,
     identity: Option<Arc<Identity>>,
 }
 
-impl Sight {
+impl PolicyCache {
     /// Reads what has changed, and gives the node's pods.
-    pub(super) fn refresh(&mut self, look: &Look) -> Vec<Pod> {
+    pub(super) fn refresh(&mut self, look: &ReconcileInputs) -> Vec<Pod> {
         let view = &look.view;
         let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
         let of_cluster = |resource| ObjectKey::prefix(&resource, Some(""));
@@ -67,7 +67,7 @@ impl Sight {
             self.api = voters.map(|address| SocketAddr::new(*address, look.api_port)).collect();
         }
         self.find(view, &look.name, &look.links);
-        let pod = |(link, attached): (&String, &Attached)| Pod {
+        let pod = |(link, attached): (&String, &AttachedPod)| Pod {
             link: link.clone(),
             addresses: attached.addresses.clone(),
             identity: self.pods.get(link).and_then(|seen| seen.identity.clone()),
@@ -86,8 +86,8 @@ impl Sight {
     }
 
     /// Whether news of pods may be of one that has a link here. A voter hears of all.
-    pub(super) fn minds(&self, news: &News) -> bool {
-        let News::Changes(events) = news else { return true };
+    pub(super) fn minds(&self, news: &InformerEvent) -> bool {
+        let InformerEvent::Changes(events) = news else { return true };
         let keys: BTreeSet<&str> = self.pods.values().filter_map(|it| it.key.as_deref()).collect();
         events.iter().any(|event| keys.contains(&*event.key))
     }
@@ -140,24 +140,24 @@ fn bound_to(view: &View, node: &str) -> BTreeMap<String, String> {
 
 /// One that waits for approval, or was expelled, has no addresses in the cluster.
 fn machine(stored: &[u8]) -> Option<(Vec<IpAddr>, bool)> {
-    let machine = directory::member(stored)?;
-    let entry = Some(directory::entry(&machine)).filter(|entry| !entry.key.is_empty())?;
+    let machine = machine_directory::member(stored)?;
+    let entry = Some(machine_directory::entry(&machine)).filter(|entry| !entry.key.is_empty())?;
     Some((entry.addresses, machine.status.is_some_and(|status| status.voter == Some(true))))
 }
 
 /// All objects under a prefix, by what follows it in their keys.
-struct Kept<T> {
-    objects: Named<T>,
+struct PrefixCache<T> {
+    objects: ByName<T>,
     revisions: BTreeMap<Arc<str>, Revision>,
 }
 
-impl<T> Default for Kept<T> {
+impl<T> Default for PrefixCache<T> {
     fn default() -> Self {
-        Self { objects: Named::new(), revisions: BTreeMap::new() }
+        Self { objects: ByName::new(), revisions: BTreeMap::new() }
     }
 }
 
-impl<T: PartialEq> Kept<T> {
+impl<T: PartialEq> PrefixCache<T> {
     /// Says whether one is not what it was.
     fn refresh(&mut self, view: &View, prefix: &str, read: impl Fn(&[u8]) -> Option<T>) -> bool {
         let (mut count, mut has_changed) = (0, false);

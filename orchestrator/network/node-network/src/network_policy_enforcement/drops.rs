@@ -1,20 +1,21 @@
 //! What the filter has dropped, for those who ask: `machines/<name>/drops`, and a metric.
 
 use podium_api::Status;
-use podium_dataplane::filter::{self, Dropped};
-use podium_telemetry::Page;
+use podium_dataplane::network_policy::{self, DroppedFlow};
+use podium_telemetry::Exposition;
 use serde_json::{Value, json};
 
 /// Those of the last minutes, the latest first, and how many packets it was for each reason since the machine booted.
 pub async fn show() -> Result<Value, Status> {
-    let read = tokio::task::spawn_blocking(filter::drops).await.map_err(Status::internal)?;
+    let read =
+        tokio::task::spawn_blocking(network_policy::drops).await.map_err(Status::internal)?;
     let drops = read.map_err(|error| Status::internal(format!("{:#}", anyhow::anyhow!(error))))?;
     let totals = drops.totals.map(|(reason, packets)| (reason.as_str().to_owned(), packets.into()));
     let recent: Vec<Value> = drops.recent.iter().map(entry).collect();
     Ok(json!({"drops": recent, "totals": Value::Object(totals.into_iter().collect())}))
 }
 
-fn entry(dropped: &Dropped) -> Value {
+fn entry(dropped: &DroppedFlow) -> Value {
     let protocol = match dropped.protocol {
         1 | 58 => "ICMP".to_owned(),
         6 => "TCP".to_owned(),
@@ -29,8 +30,8 @@ fn entry(dropped: &Dropped) -> Value {
 }
 
 /// Blocks, briefly. A kernel that does not answer has no such metric.
-pub fn write(page: &mut Page) {
-    let Ok(drops) = filter::drops() else { return };
+pub fn write(page: &mut Exposition) {
+    let Ok(drops) = network_policy::drops() else { return };
     page.counter(
         "podium_filter_dropped_packets_total",
         "Packets that the node's filter has dropped, by why.",

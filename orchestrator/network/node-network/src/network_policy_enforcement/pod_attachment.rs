@@ -11,29 +11,30 @@ use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use tokio::sync::watch;
 
-use super::{Attached, Following, Links, Standing};
+use super::{AttachedPod, EnforcementState, Links, PolicyContext};
 
 /// It takes milliseconds, or as long as a store without a leader takes to say so. Then the pod is told why not, and tries again.
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// See the module.
-pub struct Filtered<N> {
+pub struct PolicyPodNetwork<N> {
     network: N,
     links: watch::Sender<Links>,
-    standing: watch::Receiver<Standing>,
+    standing: watch::Receiver<EnforcementState>,
 }
 
-impl<N> Filtered<N> {
+impl<N> PolicyPodNetwork<N> {
     /// Starts the filter, with the pods that the kernel has already: their addresses by the names of their links.
     pub fn start(
         network: N,
         attached: BTreeMap<String, Vec<IpAddr>>,
-        following: Following,
+        following: PolicyContext,
     ) -> Self {
-        let found =
-            attached.into_iter().map(|(link, addresses)| (link, Attached { key: None, addresses }));
+        let found = attached
+            .into_iter()
+            .map(|(link, addresses)| (link, AttachedPod { key: None, addresses }));
         let (links, told) = watch::channel(found.collect::<Links>());
-        let (tells, standing) = watch::channel(Standing::new());
+        let (tells, standing) = watch::channel(EnforcementState::new());
         tokio::spawn(super::run(following, told, tells));
         Self { network, links, standing }
     }
@@ -42,10 +43,10 @@ impl<N> Filtered<N> {
         let link = link_name(&pod.uid);
         let key = Some(ObjectKey::new(resources::PODS, &pod.namespace, &pod.name).storage_key());
         self.links.send_modify(|links| {
-            links.insert(link.clone(), Attached { key, addresses: addresses.to_vec() });
+            links.insert(link.clone(), AttachedPod { key, addresses: addresses.to_vec() });
         });
         let mut standing = self.standing.clone();
-        let is_open = |all: &Standing| matches!(all.get(&link), Some(Ok(open)) if addresses.iter().all(|it| open.contains(it)));
+        let is_open = |all: &EnforcementState| matches!(all.get(&link), Some(Ok(open)) if addresses.iter().all(|it| open.contains(it)));
         if tokio::time::timeout(LIMIT, standing.wait_for(is_open)).await.is_ok_and(|it| it.is_ok())
         {
             return Ok(());
@@ -57,7 +58,7 @@ impl<N> Filtered<N> {
     }
 }
 
-impl<N: PodNetwork> PodNetwork for Filtered<N> {
+impl<N: PodNetwork> PodNetwork for PolicyPodNetwork<N> {
     fn attach<'a>(
         &'a self,
         pod: &'a PodRef,

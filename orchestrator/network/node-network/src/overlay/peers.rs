@@ -17,8 +17,8 @@ use podium_dataplane::overlay::{OverlayConfig, OverlayMode, OverlayPeer, PublicK
 use podium_link::Cidr;
 use podium_types::k8s::api::core::v1::{Node, NodeAddress};
 use podium_types::kinds::core::node::is_behind_nat;
-use podium_types::{Machine, ObjectKey, Voting};
-use podium_uplink::follow::News;
+use podium_types::{Machine, ObjectKey, VoterEligibility};
+use podium_uplink::informer::InformerEvent;
 use serde::de::DeserializeOwned;
 
 /// No machine's word makes all packets smaller than this, the least of IPv6: it may have been taken over.
@@ -34,13 +34,13 @@ pub(super) struct Peers {
     port: u16,
     /// Whether the tunnels learn where a peer is.
     roaming: bool,
-    machines: BTreeMap<String, Way>,
-    nodes: BTreeMap<String, Home>,
+    machines: BTreeMap<String, PeerEndpoint>,
+    nodes: BTreeMap<String, PeerPodCidrs>,
 }
 
 /// What a Machine says of the way to it.
 #[derive(Debug, PartialEq, Eq)]
-struct Way {
+struct PeerEndpoint {
     identity_key: Option<String>,
     public_key: Option<String>,
     endpoint: Option<SocketAddr>,
@@ -55,12 +55,12 @@ struct Way {
 
 /// What a Node says of its pods.
 #[derive(Debug, PartialEq, Eq)]
-struct Home {
+struct PeerPodCidrs {
     parts: Vec<Cidr>,
     behind_nat: bool,
 }
 
-impl From<Machine> for Way {
+impl From<Machine> for PeerEndpoint {
     fn from(machine: Machine) -> Self {
         let claimed = machine.claimed_addresses().into_iter();
         Self {
@@ -69,14 +69,14 @@ impl From<Machine> for Way {
             endpoint: machine.spec.endpoint.and_then(|text| text.parse().ok()),
             path_mtu: machine.spec.path_mtu.and_then(|bytes| u32::try_from(bytes).ok()),
             votes: machine.status.and_then(|status| status.voter).unwrap_or_default(),
-            belongs: machine.spec.voting != Some(Voting::Expelled),
+            belongs: machine.spec.voting != Some(VoterEligibility::Expelled),
             identity_key: machine.spec.identity_key,
             public_key: machine.spec.public_key,
         }
     }
 }
 
-impl From<Node> for Home {
+impl From<Node> for PeerPodCidrs {
     fn from(node: Node) -> Self {
         Self { parts: pod_cidrs(&node), behind_nat: is_behind_nat(&node) }
     }
@@ -109,12 +109,12 @@ impl Peers {
     }
 
     /// Takes in news of Machines; says whether the table may be another by it.
-    pub(super) fn machines(&mut self, news: &News) -> bool {
+    pub(super) fn machines(&mut self, news: &InformerEvent) -> bool {
         take::<Machine, _>(&mut self.machines, news)
     }
 
     /// The same of Nodes.
-    pub(super) fn nodes(&mut self, news: &News) -> bool {
+    pub(super) fn nodes(&mut self, news: &InformerEvent) -> bool {
         take::<Node, _>(&mut self.nodes, news)
     }
 
@@ -184,7 +184,7 @@ impl Peers {
     }
 
     /// What it has published, unless that is of a family that this machine lacks and it has another.
-    fn endpoint(&self, machine: &Way, own: &[IpAddr]) -> Option<SocketAddr> {
+    fn endpoint(&self, machine: &PeerEndpoint, own: &[IpAddr]) -> Option<SocketAddr> {
         let others = machine.addresses.iter().map(|address| SocketAddr::new(*address, self.port));
         let is_foreign = |it: &SocketAddr| own.iter().all(|own| own.is_ipv4() != it.is_ipv4());
         machine.endpoint.into_iter().chain(others).min_by_key(is_foreign)
@@ -198,7 +198,7 @@ fn overlaps(networks: &BTreeSet<Cidr>, other: Cidr) -> bool {
 }
 
 /// A machine, and the first address of its part of the pod addresses.
-fn detour(machine: &Way, part: Cidr) -> Option<(Fingerprint, IpAddr)> {
+fn detour(machine: &PeerEndpoint, part: Cidr) -> Option<(Fingerprint, IpAddr)> {
     let key = STANDARD.decode(machine.identity_key.as_ref()?).ok()?;
     let IpAddr::V4(network) = part.address else { return None };
     Some((Fingerprint::of(&key), Ipv4Addr::from_bits(network.to_bits().wrapping_add(1)).into()))
@@ -228,7 +228,7 @@ fn addresses(machine: &Machine) -> impl Iterator<Item = IpAddr> {
 /// Takes in objects of one kind, by name; one that does not fit its kind is as good as gone. Says whether anything is new.
 fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
     known: &mut BTreeMap<String, T>,
-    news: &News,
+    news: &InformerEvent,
 ) -> bool {
     let decoded = |key: &str, value: &[u8]| match serde_json::from_slice::<O>(value) {
         Ok(object) => Some(T::from(object)),
@@ -238,14 +238,14 @@ fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
         }
     };
     match news {
-        News::All(records) => {
+        InformerEvent::All(records) => {
             let all = records
                 .iter()
                 .filter_map(|it| Some((name(&it.key)?, decoded(&it.key, &it.value)?)));
             *known = all.collect();
             true
         }
-        News::Changes(events) => {
+        InformerEvent::Changes(events) => {
             let mut is_new = false;
             for event in events {
                 let Some(name) = name(&event.key) else { continue };
@@ -352,7 +352,7 @@ mod tests {
         assert!(peers.seen().detours.is_empty());
         let label = |peers: &mut Peers, name: &str| {
             let node: Node = parse(json!({"metadata": {"labels": {BEHIND_NAT: "true"}}}));
-            peers.nodes.get_mut(name).expect(name).behind_nat = Home::from(node).behind_nat;
+            peers.nodes.get_mut(name).expect(name).behind_nat = PeerPodCidrs::from(node).behind_nat;
         };
         label(&mut peers, "n2");
         let table = peers.seen();

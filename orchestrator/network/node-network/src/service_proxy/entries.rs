@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use podium_dataplane::{Endpoint, Protocol, ServiceAddress, ServiceRow, node_address};
 use podium_link::Cidr;
-use podium_types::backends::{self, Backend, Place};
+use podium_types::backends::{self, Backend, NodeTopology};
 use podium_types::k8s::api::core::v1::{Service, ServicePort, ServiceSpec};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::kinds::core::service::{SOURCE_RANGES, source_range};
 use podium_types::names::special_address;
-use podium_uplink::follow::Id;
+use podium_uplink::informer::Id;
 
 use super::health_check_node_port::Check;
-use super::port_conflicts::{Claim, Way};
-use crate::ip_families::Families;
+use super::port_conflicts::{AddressKind, Reservation};
+use crate::ip_families::ClusterCidrs;
 
 /// The most rows, endpoints in them and ranges of clients that one Service has, together. They are its ports times its pods, so a small
 /// object could else take the memory of every node, or make a transaction too large that has everybody's changes in it.
@@ -47,19 +47,19 @@ impl ThisNode {
         Self { name, api_port, ..Self::default() }
     }
 
-    pub(super) fn set_ranges(&mut self, families: &Families) {
+    pub(super) fn set_ranges(&mut self, families: &ClusterCidrs) {
         self.among_pods = families.node_pods.iter().copied().map(node_address).collect();
         self.inner = [&families.cluster_pods[..], &families.services[..]].concat();
     }
 
-    pub(super) fn api_claims(&self) -> Vec<Claim> {
-        let claim = |address: &IpAddr| Claim {
+    pub(super) fn api_claims(&self) -> Vec<Reservation> {
+        let claim = |address: &IpAddr| Reservation {
             address: ServiceAddress {
                 address: *address,
                 protocol: Protocol::Tcp,
                 port: self.api_port,
             },
-            way: Way::ClusterIp,
+            way: AddressKind::ClusterIp,
             since: None,
             row: self.api(address.is_ipv6()),
         };
@@ -73,7 +73,7 @@ impl ThisNode {
 }
 
 /// A Service with all that its rows follow from.
-pub(super) struct Rows<'a> {
+pub(super) struct ServiceEntries<'a> {
     pub(super) id: &'a Id,
     pub(super) service: &'a Service,
     pub(super) spec: &'a ServiceSpec,
@@ -83,9 +83,9 @@ pub(super) struct Rows<'a> {
     pub(super) nodes: &'a BTreeMap<Id, Vec<IpAddr>>,
 }
 
-impl Rows<'_> {
+impl ServiceEntries<'_> {
     /// A Service has rows in the families in which it has a cluster address, and for the ports that fit into [`ELEMENTS_MAX`].
-    pub(super) fn claims(&self) -> Vec<Claim> {
+    pub(super) fn claims(&self) -> Vec<Reservation> {
         let (mut claims, mut elements) = (Vec::new(), 0);
         for cluster_ip in self.cluster_ips() {
             for port in self.spec.ports.iter().flatten() {
@@ -124,13 +124,13 @@ impl Rows<'_> {
         all.filter_map(|address| address.parse().ok()).collect()
     }
 
-    fn add_port(&self, cluster_ip: IpAddr, port: &ServicePort, claims: &mut Vec<Claim>) {
+    fn add_port(&self, cluster_ip: IpAddr, port: &ServicePort, claims: &mut Vec<Reservation>) {
         let Some(protocol) = protocol_of(port.protocol.as_deref()) else { return };
         let ipv6 = cluster_ip.is_ipv6();
         let since = self.service.metadata.creation_timestamp.as_ref().map(|time| time.0);
         let mut claim = |way, address: IpAddr, number: i32, row| {
             if let Ok(port @ 1..) = u16::try_from(number) {
-                claims.push(Claim {
+                claims.push(Reservation {
                     address: ServiceAddress { address, protocol, port },
                     way,
                     since,
@@ -140,7 +140,7 @@ impl Rows<'_> {
         };
         let all = backends::behind(self.slices.iter(), port, ipv6);
         claim(
-            Way::ClusterIp,
+            AddressKind::ClusterIp,
             cluster_ip,
             port.port,
             self.row(&all, self.spec.internal_traffic_policy.as_deref(), ipv6),
@@ -155,11 +155,11 @@ impl Rows<'_> {
             row.outside = Some(self.row(&all, Some("Local"), ipv6).endpoints);
         }
         for address in self.here.addresses.iter().filter(|address| address.is_ipv6() == ipv6) {
-            claim(Way::NodePort, *address, port.node_port.unwrap_or_default(), row.clone());
+            claim(AddressKind::NodePort, *address, port.node_port.unwrap_or_default(), row.clone());
         }
         for (way, address) in self.external().filter(|(_, address)| address.is_ipv6() == ipv6) {
             if self.may_take(address, port) {
-                let sources = self.sources().filter(|_| way == Way::Balancer);
+                let sources = self.sources().filter(|_| way == AddressKind::Balancer);
                 claim(way, address, port.port, ServiceRow { sources, ..row.clone() });
             }
         }
@@ -169,7 +169,7 @@ impl Rows<'_> {
         if self.id.0 == "default" && self.id.1 == "kubernetes" {
             return self.here.api(ipv6);
         }
-        let place = Place { node: &self.here.name, zone: self.here.zone.as_deref() };
+        let place = NodeTopology { node: &self.here.name, zone: self.here.zone.as_deref() };
         let chosen = backends::chosen(all, policy, place).0.into_iter();
         let row = chosen.map(|it| Endpoint { address: it.address, port: it.port }).collect();
         ServiceRow { affinity: self.affinity(), ..row }
@@ -183,14 +183,18 @@ impl Rows<'_> {
     }
 
     /// A balancer in the mode `Proxy` opens connections of its own, and its address is to be reached like any other.
-    fn external(&self) -> impl Iterator<Item = (Way, IpAddr)> {
+    fn external(&self) -> impl Iterator<Item = (AddressKind, IpAddr)> {
         let status = self.service.status.as_ref().and_then(|it| it.load_balancer.as_ref());
         let status = status.filter(|_| self.spec.type_.as_deref() == Some("LoadBalancer"));
         let points = status.into_iter().flat_map(|it| it.ingress.iter().flatten());
         let points = points.filter(|point| point.ip_mode.as_deref() != Some("Proxy"));
-        let balanced = points.filter_map(|point| Some((Way::Balancer, point.ip.as_ref()?)));
-        let given =
-            self.spec.external_ips.iter().flatten().map(|address| (Way::ExternalIp, address));
+        let balanced = points.filter_map(|point| Some((AddressKind::Balancer, point.ip.as_ref()?)));
+        let given = self
+            .spec
+            .external_ips
+            .iter()
+            .flatten()
+            .map(|address| (AddressKind::ExternalIp, address));
         balanced.chain(given).filter_map(|(way, address)| Some((way, address.parse().ok()?)))
     }
 
@@ -236,7 +240,7 @@ pub(super) fn protocol_of(name: Option<&str>) -> Option<Protocol> {
     }
 }
 
-fn elements_of(claim: &Claim) -> usize {
+fn elements_of(claim: &Reservation) -> usize {
     let ServiceRow { endpoints, outside, sources, .. } = &claim.row;
     1 + endpoints.len()
         + outside.as_ref().map_or(0, BTreeSet::len)

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use podium_limits::{Bounds, Strangers};
-use podium_uplink::follow::Id;
+use podium_limits::{QuotaLimits, UnauthenticatedPool};
+use podium_uplink::informer::Id;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::RETRY;
 
 /// One balancer may ask for many Services at once, and is done with each in a moment.
-const CONNECTIONS: Bounds = Bounds { all: 256, each: 64 };
+const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
 /// Balancers give up sooner.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Their requests are a few lines.
@@ -36,7 +36,7 @@ pub(super) struct Check {
 pub(super) type Checks = BTreeMap<Id, Option<Check>>;
 
 /// A connection is closed by dropping this.
-type Clients = Strangers<oneshot::Sender<()>>;
+type Clients = UnauthenticatedPool<oneshot::Sender<()>>;
 
 /// See the module.
 pub(super) struct HealthPorts {
@@ -47,7 +47,7 @@ pub(super) struct HealthPorts {
 
 impl HealthPorts {
     pub(super) fn new() -> Self {
-        Self { open: BTreeMap::new(), clients: Strangers::new(CONNECTIONS) }
+        Self { open: BTreeMap::new(), clients: UnauthenticatedPool::new(CONNECTIONS) }
     }
 
     pub(super) fn apply(&mut self, checks: Checks) {
@@ -146,7 +146,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
         let (open, told) = watch::channel(Check { port: address.port(), endpoints: 2 });
-        let clients = Strangers::new(Bounds { all: 4, each: 4 });
+        let clients = UnauthenticatedPool::new(QuotaLimits { all: 4, each: 4 });
         let id = ("shop".to_owned(), "web".to_owned());
         let server = tokio::spawn(async move { serve(listener, &id, &told, &clients).await });
         let mut silent = Vec::new();

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use podium_dataplane::{Endpoint, ServiceAddress};
 use podium_pod_lifecycle::resources::host_port;
 use podium_types::k8s::api::core::v1::{ContainerPort, Pod};
-use podium_uplink::follow::News;
+use podium_uplink::informer::InformerEvent;
 
 use super::entries::protocol_of;
-use super::port_conflicts::{Claim, Claims, Owner, Way};
+use super::port_conflicts::{AddressKind, Owner, Reservation, Reservations};
 
 /// A port and where it leads. An unspecified address stands for all that the node has of the endpoint's family.
 type Forward = (ServiceAddress, Endpoint);
@@ -27,15 +27,15 @@ pub(super) struct HostPorts {
 
 impl HostPorts {
     /// Takes in news of all pods.
-    pub(super) fn take(&mut self, node: &str, news: &News) {
+    pub(super) fn take(&mut self, node: &str, news: &InformerEvent) {
         match news {
-            News::All(records) => {
+            InformerEvent::All(records) => {
                 self.touched.extend(std::mem::take(&mut self.forwards).into_keys());
                 for record in records {
                     self.set(node, &record.key, &record.value);
                 }
             }
-            News::Changes(events) => {
+            InformerEvent::Changes(events) => {
                 for event in events {
                     let pod = event.record.as_ref().map(|record| &*record.value);
                     self.set(node, &event.key, pod.unwrap_or_default());
@@ -50,7 +50,7 @@ impl HostPorts {
     }
 
     /// Claims the ports of the pods that have changed. A pod gets no address that is not the node's.
-    pub(super) fn settle(&mut self, addresses: &[IpAddr], claims: &mut Claims) {
+    pub(super) fn settle(&mut self, addresses: &[IpAddr], claims: &mut Reservations) {
         for pod in std::mem::take(&mut self.touched) {
             let mut wanted = Vec::new();
             for (from, to) in self.forwards.get(&pod).into_iter().flatten() {
@@ -59,9 +59,9 @@ impl HostPorts {
                     .filter(|it| from.address.is_unspecified() || from.address == **it);
                 let loopback = Some(&from.address).filter(|it| it.is_loopback() && it.is_ipv4());
                 let meant = own.chain(loopback).filter(|it| it.is_ipv6() == to.address.is_ipv6());
-                wanted.extend(meant.map(|&address| Claim {
+                wanted.extend(meant.map(|&address| Reservation {
                     address: ServiceAddress { address, ..*from },
-                    way: Way::HostPort,
+                    way: AddressKind::HostPort,
                     since: None,
                     row: [*to].into_iter().collect(),
                 }));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     /// What has changed, as `address/protocol pod`.
-    fn changes(ports: &mut HostPorts, claims: &mut Claims) -> Vec<String> {
+    fn changes(ports: &mut HostPorts, claims: &mut Reservations) -> Vec<String> {
         ports.settle(
             &["192.0.2.7", "2001:db8::7"].map(|it| it.parse().expect("an address")),
             claims,
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn one_port_leads_to_several_pods_by_address_and_protocol() {
-        let (mut ports, mut claims) = (HostPorts::default(), Claims::default());
+        let (mut ports, mut claims) = (HostPorts::default(), Reservations::default());
         for (last, host, protocol) in [
             (2, "127.0.0.1", "TCP"),
             (3, "192.0.2.7", "TCP"),
@@ -172,7 +172,7 @@ mod tests {
     fn only_a_pod_that_lives_here_in_a_network_of_its_own_has_its_port() {
         let here = pod(2, "0.0.0.0", "TCP");
         let others = [("Running", "Failed"), ("n1", "n2"), ("false", "true"), (here.as_str(), "")];
-        let (mut ports, mut claims) = (HostPorts::default(), Claims::default());
+        let (mut ports, mut claims) = (HostPorts::default(), Reservations::default());
         let mut told = |pod: &str| {
             ports.set("n1", "web", pod.as_bytes());
             changes(&mut ports, &mut claims)

@@ -13,17 +13,17 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kind::resources;
 use podium_types::kinds::core::service::SOURCE_RANGES;
 use podium_types::kinds::podium::announcement::Announcement;
-use podium_uplink::follow::{Id, News, with_gone};
+use podium_uplink::informer::{Id, InformerEvent, with_gone};
 use serde::Deserialize;
 
-use super::entries::{Rows, ThisNode};
+use super::entries::{ServiceEntries, ThisNode};
 use super::health_check_node_port::Checks;
 use super::host_ports::HostPorts;
-use super::port_conflicts::{Claims, Owner};
+use super::port_conflicts::{Owner, Reservations};
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Catalogue {
+pub(super) struct ServiceIndex {
     here: ThisNode,
     nodes: BTreeMap<Id, Vec<IpAddr>>,
     services: BTreeMap<Id, Box<Service>>,
@@ -36,7 +36,7 @@ pub(super) struct Catalogue {
     /// Those whose rows are to be made again.
     touched: BTreeSet<Id>,
     host_ports: HostPorts,
-    claims: Claims,
+    claims: Reservations,
     checks: Checks,
 }
 
@@ -44,23 +44,23 @@ pub(super) struct Catalogue {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Node {
-    metadata: Labelled,
-    status: Addressed,
+    metadata: NodeLabels,
+    status: NodeAddresses,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Labelled {
+struct NodeLabels {
     labels: BTreeMap<String, String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Addressed {
+struct NodeAddresses {
     addresses: Vec<NodeAddress>,
 }
 
-impl Catalogue {
+impl ServiceIndex {
     /// An empty one.
     pub(super) fn new(here: ThisNode) -> Self {
         Self { here, ..Self::default() }
@@ -77,25 +77,25 @@ impl Catalogue {
         }
     }
 
-    pub(super) fn take_services(&mut self, news: &News) {
+    pub(super) fn take_services(&mut self, news: &InformerEvent) {
         for (id, service) in with_gone(news, self.services.keys()) {
             self.service(id, service);
         }
     }
 
-    pub(super) fn take_slices(&mut self, news: &News) {
+    pub(super) fn take_slices(&mut self, news: &InformerEvent) {
         for (id, slice) in with_gone(news, self.owners.keys()) {
             self.slice(id, slice);
         }
     }
 
-    pub(super) fn take_nodes(&mut self, news: &News) {
+    pub(super) fn take_nodes(&mut self, news: &InformerEvent) {
         for (id, node) in with_gone(news, self.nodes.keys()) {
             self.node(id, node);
         }
     }
 
-    pub(super) fn take_announcements(&mut self, news: &News) {
+    pub(super) fn take_announcements(&mut self, news: &InformerEvent) {
         for (id, given) in with_gone::<Announcement>(news, self.here.api_addresses.keys()) {
             let address = given.filter(|it| it.spec.service.is_none()).and_then(|it| it.address());
             self.change_here(|here| {
@@ -105,7 +105,7 @@ impl Catalogue {
         }
     }
 
-    pub(super) fn take_pods(&mut self, news: &News) {
+    pub(super) fn take_pods(&mut self, news: &InformerEvent) {
         self.host_ports.take(&self.here.name, news);
     }
 
@@ -118,7 +118,7 @@ impl Catalogue {
         self.claims.changes()
     }
 
-    /// The same of health checks, as of the last [`Catalogue::changes`].
+    /// The same of health checks, as of the last [`ServiceIndex::changes`].
     pub(super) fn checks(&mut self) -> Checks {
         std::mem::take(&mut self.checks)
     }
@@ -182,7 +182,7 @@ impl Catalogue {
     fn refresh(&mut self, id: Id) {
         let rows = self.services.get(&id).and_then(|service| {
             let slices = self.slices.get(&id).map_or(&[][..], Vec::as_slice);
-            Some(Rows {
+            Some(ServiceEntries {
                 id: &id,
                 service,
                 spec: service.spec.as_ref()?,

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use podium_dataplane::{ServiceAddress, ServiceChanges, ServiceRow};
-use podium_uplink::follow::Id;
+use podium_uplink::informer::Id;
 
 /// By what right somebody has an address; the better first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Way {
+pub(super) enum AddressKind {
     ClusterIp,
     NodePort,
     Balancer,
@@ -29,9 +29,9 @@ pub(super) enum Owner {
 
 /// One row that somebody wants.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct Reservation {
     pub(super) address: ServiceAddress,
-    pub(super) way: Way,
+    pub(super) way: AddressKind,
     /// Of two with the same right, the older has it.
     pub(super) since: Option<Timestamp>,
     pub(super) row: ServiceRow,
@@ -39,16 +39,16 @@ pub(super) struct Claim {
 
 /// All claims.
 #[derive(Debug, Default)]
-pub(super) struct Claims {
+pub(super) struct Reservations {
     /// The first of each is the one that counts.
-    by_address: BTreeMap<ServiceAddress, Vec<(Owner, Claim)>>,
+    by_address: BTreeMap<ServiceAddress, Vec<(Owner, Reservation)>>,
     by_owner: BTreeMap<Owner, Vec<ServiceAddress>>,
     touched: BTreeSet<ServiceAddress>,
 }
 
-impl Claims {
+impl Reservations {
     /// Puts these in the place of all that somebody had.
-    pub(super) fn set(&mut self, owner: Owner, claims: Vec<Claim>) {
+    pub(super) fn set(&mut self, owner: Owner, claims: Vec<Reservation>) {
         for address in self.by_owner.remove(&owner).unwrap_or_default() {
             self.touched.insert(address);
             let Some(all) = self.by_address.get_mut(&address) else { continue };

@@ -3,7 +3,7 @@
 
 use podium_init::protocol::Request;
 use podium_node_common::init_client::ask;
-use podium_uplink::follow::News;
+use podium_uplink::informer::InformerEvent;
 
 /// See the module.
 pub(super) struct Sctp {
@@ -17,13 +17,13 @@ impl Sctp {
         Self { bound_here: format!("\"nodeName\":\"{node}\""), is_asked_for: false }
     }
 
-    pub(super) fn notice_services(&mut self, news: &News) {
+    pub(super) fn notice_services(&mut self, news: &InformerEvent) {
         if !self.is_asked_for && any(news, names_it) {
             self.load();
         }
     }
 
-    pub(super) fn notice_pods(&mut self, news: &News) {
+    pub(super) fn notice_pods(&mut self, news: &InformerEvent) {
         if !self.is_asked_for && any(news, |pod| names_it(pod) && pod.contains(&self.bound_here)) {
             self.load();
         }
@@ -45,11 +45,11 @@ fn names_it(object: &str) -> bool {
 }
 
 /// Without decoding anything: a voter sees all pods of the cluster.
-fn any(news: &News, is_meant: impl Fn(&str) -> bool) -> bool {
+fn any(news: &InformerEvent, is_meant: impl Fn(&str) -> bool) -> bool {
     let is_meant = |object: &[u8]| std::str::from_utf8(object).is_ok_and(&is_meant);
     match news {
-        News::All(records) => records.iter().any(|record| is_meant(&record.value)),
-        News::Changes(events) => {
+        InformerEvent::All(records) => records.iter().any(|record| is_meant(&record.value)),
+        InformerEvent::Changes(events) => {
             events.iter().filter_map(|it| it.record.as_ref()).any(|record| is_meant(&record.value))
         }
     }

@@ -10,7 +10,7 @@ use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr;
-use podium_uplink::follow::{Follower, Id, take};
+use podium_uplink::informer::{Id, Informer, take};
 use serde_json::Value;
 
 use super::{RETRY, program};
@@ -19,7 +19,7 @@ use crate::pod_network::SharedDataplane;
 /// Keeps the kernel's ranges as the store says; never returns. The node's own rules have the config's range from the start.
 pub fn run(store: Arc<dyn StoreHandle>, dataplane: SharedDataplane) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut follower = Follower::new(store, ObjectKey::prefix(&resources::SERVICE_CIDRS, None));
+        let mut follower = Informer::new(store, ObjectKey::prefix(&resources::SERVICE_CIDRS, None));
         let mut known: BTreeMap<Id, Value> = BTreeMap::new();
         let mut due = false;
         loop {

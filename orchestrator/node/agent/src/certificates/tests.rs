@@ -3,18 +3,18 @@ use crate::interface::{BoxFuture, CertificateError};
 
 /// Says the same to all requests, and notes events.
 #[derive(Default)]
-struct Signer(Mutex<Desk>);
+struct Signer(Mutex<SignerState>);
 
 #[derive(Default)]
-struct Desk {
+struct SignerState {
     /// `None`: the API is down.
-    answer: Option<SignerAnswer>,
+    answer: Option<SignerResponse>,
     requests: usize,
     reasons: Vec<String>,
 }
 
 impl Signer {
-    fn desk(&self) -> MutexGuard<'_, Desk> {
+    fn desk(&self) -> MutexGuard<'_, SignerState> {
         self.0.lock().expect("a lock")
     }
 }
@@ -27,11 +27,11 @@ impl CertificateSource for Signer {
     fn request<'a>(
         &'a self,
         _: &'a PodRef,
-        _: &'a CertificateWish,
-    ) -> BoxFuture<'a, Result<FiledRequest, CertificateError>> {
+        _: &'a PodCertificateParams,
+    ) -> BoxFuture<'a, Result<SubmittedRequest, CertificateError>> {
         let mut desk = self.desk();
         desk.requests += usize::from(desk.answer.is_some());
-        let filed = FiledRequest { name: "r".to_owned(), key: desk.requests.to_string() };
+        let filed = SubmittedRequest { name: "r".to_owned(), key: desk.requests.to_string() };
         Box::pin(std::future::ready(desk.answer.as_ref().map(|_| filed).ok_or_else(down)))
     }
 
@@ -39,29 +39,29 @@ impl CertificateSource for Signer {
         &'a self,
         _: &'a PodRef,
         _: &'a str,
-    ) -> BoxFuture<'a, Result<SignerAnswer, CertificateError>> {
+    ) -> BoxFuture<'a, Result<SignerResponse, CertificateError>> {
         Box::pin(std::future::ready(self.desk().answer.clone().ok_or_else(down)))
     }
 }
 
 impl EventSink for Signer {
-    fn record(&self, _: &PodRef, occurrence: &Occurrence) {
+    fn record(&self, _: &PodRef, occurrence: &LifecycleEvent) {
         self.desk().reasons.push(occurrence.reason.clone());
     }
 }
 
 /// For the tests of others, whose pods ask for none.
 pub(crate) fn none() -> Arc<Certificates> {
-    Arc::new(Scene::new().certificates)
+    Arc::new(Fixture::new().certificates)
 }
 
-struct Scene {
+struct Fixture {
     signer: Arc<Signer>,
     certificates: Certificates,
     news: mpsc::UnboundedReceiver<String>,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let (signer, (tell, news)) = (Arc::new(Signer::default()), mpsc::unbounded_channel());
         let certificates = Certificates::new(signer.clone(), signer.clone(), tell);
@@ -69,9 +69,10 @@ impl Scene {
     }
 
     /// The key that the pod has when the signer has said this for so long. Time stands still until all wait.
-    async fn after(&self, answer: Option<SignerAnswer>, seconds: u64) -> Result<String, String> {
+    async fn after(&self, answer: Option<SignerResponse>, seconds: u64) -> Result<String, String> {
         let pod = PodRef { uid: "u".to_owned(), ..PodRef::default() };
-        let get = || self.certificates.get(&pod, ("v".to_owned(), 0), CertificateWish::default());
+        let get =
+            || self.certificates.get(&pod, ("v".to_owned(), 0), PodCertificateParams::default());
         self.signer.desk().answer = answer;
         drop(get());
         sleep(Duration::from_secs(seconds)).await;
@@ -79,18 +80,18 @@ impl Scene {
     }
 }
 
-fn issued() -> Option<SignerAnswer> {
-    Some(SignerAnswer::Issued { chain: String::new(), refresh_after: Duration::from_secs(3000) })
+fn issued() -> Option<SignerResponse> {
+    Some(SignerResponse::Issued { chain: String::new(), refresh_after: Duration::from_secs(3000) })
 }
 
-fn denied() -> Option<SignerAnswer> {
-    Some(SignerAnswer::Refused { verdict: "Denied".to_owned(), message: "not you".to_owned() })
+fn denied() -> Option<SignerResponse> {
+    Some(SignerResponse::Refused { verdict: "Denied".to_owned(), message: "not you".to_owned() })
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_certificate_is_replaced_when_its_signer_says_and_kept_while_there_is_no_other() {
-    let mut scene = Scene::new();
-    assert!(scene.after(Some(SignerAnswer::Pending), 100).await.is_err());
+    let mut scene = Fixture::new();
+    assert!(scene.after(Some(SignerResponse::Pending), 100).await.is_err());
     assert!(scene.after(None, 100).await.is_err(), "the request is not given up for that");
     assert_eq!(scene.after(issued(), 2799).await.as_deref(), Ok("1"));
     assert_eq!((scene.news.try_recv().as_deref(), scene.news.len()), (Ok("u"), 0));
@@ -105,11 +106,11 @@ async fn a_certificate_is_replaced_when_its_signer_says_and_kept_while_there_is_
 
 #[tokio::test(start_paused = true)]
 async fn a_pod_without_a_certificate_hears_why_and_is_asked_for_again() {
-    let scene = Scene::new();
+    let scene = Fixture::new();
     let why = scene.after(None, 10).await.expect_err("none");
     assert_eq!(why, "no request is made: no voter answers");
     assert_eq!(scene.signer.desk().reasons, ["CertificateNotIssued"; 4], "after 0, 1, 3 and 7 s");
-    let why = scene.after(Some(SignerAnswer::Gone), 10).await.expect_err("none");
+    let why = scene.after(Some(SignerResponse::Gone), 10).await.expect_err("none");
     assert_eq!(why, "the request went unanswered");
     assert_eq!(scene.after(denied(), 300).await, Err("not you".to_owned()));
     assert_eq!(scene.after(issued(), 60).await.as_deref(), Ok("3"));

@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::kept::KEPT_FOR;
-use crate::disk::entries;
+use super::deleted_pods::KEPT_FOR;
+use crate::disk_usage::entries;
 
 /// They count as what the pod has written, so this is little beside any limit.
 const ROOM_BYTES: u64 = 1 << 20;

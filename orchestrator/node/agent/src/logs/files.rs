@@ -6,34 +6,34 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// What makes a file the same file under another name.
-pub(super) type Identity = (u64, u64);
+pub(super) type FileIdentity = (u64, u64);
 
 /// Where in a log to begin.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct LogPosition {
     pub(super) path: PathBuf,
     pub(super) offset: u64,
 }
 
-pub(super) fn identity(metadata: &Metadata) -> Identity {
+pub(super) fn identity(metadata: &Metadata) -> FileIdentity {
     (metadata.dev(), metadata.ino())
 }
 
 /// Another file has the log's name now.
-pub(super) fn is_replaced(log: &Path, held: Identity) -> bool {
+pub(super) fn is_replaced(log: &Path, held: FileIdentity) -> bool {
     fs::metadata(log).is_ok_and(|metadata| identity(&metadata) != held)
 }
 
 /// Where to begin: at the start of the oldest part, or `tail` entries before the end; `None` if there is no file.
-pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<Place>> {
+pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<LogPosition>> {
     let parts = parts(log)?;
     let Some(mut left) = tail else {
-        return Ok(parts.into_iter().next().map(|path| Place { path, offset: 0 }));
+        return Ok(parts.into_iter().next().map(|path| LogPosition { path, offset: 0 }));
     };
     let mut place = None;
     for path in parts.into_iter().rev() {
         let (offset, found) = tail_offset(&path, left)?;
-        place = Some(Place { path, offset });
+        place = Some(LogPosition { path, offset });
         left = left.saturating_sub(found);
         if left == 0 {
             break;
@@ -44,7 +44,7 @@ pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<Place>> 
 
 /// The part that was begun after the one that is held, which may have another name by now. A part that is gone was
 /// older than all that are left.
-pub(super) fn after(log: &Path, held: Identity) -> io::Result<Option<PathBuf>> {
+pub(super) fn after(log: &Path, held: FileIdentity) -> io::Result<Option<PathBuf>> {
     let parts = parts(log)?;
     let mut known = Vec::with_capacity(parts.len());
     for path in parts {

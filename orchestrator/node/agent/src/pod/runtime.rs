@@ -15,37 +15,37 @@ use podium_shim_protocol::{self as protocol, paths};
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::Notify;
 
-use crate::claims::Obstacle;
 use crate::host::Host;
 use crate::interface::{PodRef, PulledImage};
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, Subscription};
 use crate::streams::StreamError;
-use crate::volumes::{PublishedVolumes, VolumeFolders};
-use crate::{container, dns, remains, users};
+use crate::volume_manager::BlockReason;
+use crate::volumes::{PublishedVolumes, VolumeDirs};
+use crate::{container, dns, pod_cleanup, user_namespaces};
 
 /// A pod as it runs on this node.
 pub(crate) struct PodRuntime {
     pub(crate) name: PodRef,
     pub(crate) host: Arc<Host>,
-    known: Mutex<Known>,
+    known: Mutex<RuntimeState>,
     /// Told when the pod's object says that it is being deleted.
     deleted: Notify,
 }
 
 /// What effects leave behind for later ones.
-struct Known {
+struct RuntimeState {
     pod: Arc<Pod>,
     volumes: PublishedVolumes,
     images: BTreeMap<String, PulledImage>,
     /// The user of each container's latest instance, as the shim resolved it.
     users: BTreeMap<String, protocol::User>,
-    running: Running,
+    running: RunningSandbox,
 }
 
 /// What a running pod has. After a restart of this program it comes from the pod's record and its shim.
 #[derive(Default)]
-pub(crate) struct Running {
+pub(crate) struct RunningSandbox {
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) shim_pid: Option<i32>,
     /// By container, as the status names them: by digest, since a tag may have moved.
@@ -53,9 +53,9 @@ pub(crate) struct Running {
 }
 
 impl PodRuntime {
-    pub(crate) fn new(host: Arc<Host>, pod: Arc<Pod>, running: Running) -> Self {
+    pub(crate) fn new(host: Arc<Host>, pod: Arc<Pod>, running: RunningSandbox) -> Self {
         let (volumes, images) = (PublishedVolumes::new(), BTreeMap::new());
-        let known = Known { pod, volumes, images, users: BTreeMap::new(), running };
+        let known = RuntimeState { pod, volumes, images, users: BTreeMap::new(), running };
         Self {
             name: PodRef::of(&known.pod),
             host,
@@ -107,10 +107,10 @@ impl PodRuntime {
         match command {
             PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
                 Ok(()) => PodEvent::VolumesReady,
-                Err(Obstacle::Failed(message) | Obstacle::Unanswered(message)) => {
+                Err(BlockReason::Failed(message) | BlockReason::Unanswered(message)) => {
                     PodEvent::VolumesFailed { message }
                 }
-                Err(Obstacle::Unattached(message) | Obstacle::AttachFailed(message)) => {
+                Err(BlockReason::Unattached(message) | BlockReason::AttachFailed(message)) => {
                     PodEvent::VolumesNotAttached { message }
                 }
             }),
@@ -165,7 +165,7 @@ impl PodRuntime {
         }
     }
 
-    async fn prepare_volumes(self: &Arc<Self>) -> Result<(), Obstacle> {
+    async fn prepare_volumes(self: &Arc<Self>) -> Result<(), BlockReason> {
         self.pin_volume_images().await?;
         let runtime = Arc::clone(self);
         let volumes = self
@@ -238,7 +238,7 @@ impl PodRuntime {
             fs::create_dir_all(runtime.dir()).map_err(|error| error.to_string())?;
             fs::create_dir_all(runtime.log_dir()).map_err(|error| error.to_string())?;
             if runtime.pod().spec.as_ref().and_then(|spec| spec.host_users) == Some(false) {
-                return users::write_with_ids(&runtime.host.config.run_dir, config);
+                return user_namespaces::write_with_ids(&runtime.host.config.run_dir, config);
             }
             let path = paths::pod_config(&runtime.dir());
             protocol::record::write(&path, &config).map_err(|error| describe(&error))
@@ -284,17 +284,17 @@ impl PodRuntime {
     async fn remove_volumes(self: &Arc<Self>) -> Result<(), String> {
         self.host.claims.release(&self.name.uid).await?;
         let runtime = Arc::clone(self);
-        self.blocking(move || remains::remove_data(&runtime.host, &runtime.name.uid)).await
+        self.blocking(move || pod_cleanup::remove_data(&runtime.host, &runtime.name.uid)).await
     }
 
     /// Removes the last traces of the pod, in the background if that takes more than once.
     pub(crate) async fn forget(self: &Arc<Self>) {
         let runtime = Arc::clone(self);
         let forgotten =
-            self.blocking(move || remains::remove_traces(&runtime.host, &runtime.name)).await;
+            self.blocking(move || pod_cleanup::remove_traces(&runtime.host, &runtime.name)).await;
         if let Err(error) = forgotten {
             tracing::warn!(pod = %self.name, error, "traces of the pod are left");
-            remains::clear(Arc::clone(&self.host), self.name.clone());
+            pod_cleanup::clear(Arc::clone(&self.host), self.name.clone());
         }
     }
 
@@ -313,8 +313,8 @@ impl PodRuntime {
         fs::write(etc.join("resolv.conf"), resolver)
     }
 
-    fn volume_folders(&self) -> VolumeFolders {
-        VolumeFolders::of(&self.host.config, &self.name.uid)
+    fn volume_folders(&self) -> VolumeDirs {
+        VolumeDirs::of(&self.host.config, &self.name.uid)
     }
 
     pub(crate) fn dir(&self) -> PathBuf {
@@ -329,7 +329,7 @@ impl PodRuntime {
         self.host.config.pod_log_dir(&self.name.namespace, &self.name.name, &self.name.uid)
     }
 
-    fn known<T>(&self, use_it: impl FnOnce(&mut Known) -> T) -> T {
+    fn known<T>(&self, use_it: impl FnOnce(&mut RuntimeState) -> T) -> T {
         // No holder of the lock can leave it half changed.
         use_it(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use podium_pod_lifecycle::ProbeOutcome;
 use podium_types::k8s::api::core::v1::GRPCAction;
-use podium_types::protobuf::{Fields, Message, Raw};
+use podium_types::protobuf::{Fields, Message, WireValue};
 use tokio::net::TcpStream;
 
 use crate::grpc::{self, GrpcError, UNIMPLEMENTED};
@@ -48,8 +48,8 @@ async fn ask(address: SocketAddr, service: &str) -> Result<(), Box<dyn Error + S
         answer => answer?,
     };
     let status = match Fields::of(&answer).next() {
-        Some(Ok((1, Raw::Number(1)))) => return Ok(()),
-        Some(Ok((1, Raw::Number(2)))) => "NOT_SERVING",
+        Some(Ok((1, WireValue::Number(1)))) => return Ok(()),
+        Some(Ok((1, WireValue::Number(2)))) => "NOT_SERVING",
         _ => "UNKNOWN",
     };
     Err(format!("service unhealthy (responded with {status:?})").into())

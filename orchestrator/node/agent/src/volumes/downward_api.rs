@@ -2,11 +2,11 @@
 
 use podium_types::k8s::api::core::v1::{DownwardAPIVolumeFile, Volume};
 
+use super::atomic_writer::{File, Files};
 use super::driver::Driver;
 use super::object_files::{self, mode_of};
-use super::payload::{File, Files};
-use super::{LocalVolume, Published, Request, VolumeError};
-use crate::fields;
+use super::{LocalVolume, PublishedVolume, Request, VolumeError};
+use crate::downward_api;
 use crate::pod::spec;
 
 pub(super) struct DownwardApiDriver;
@@ -24,7 +24,7 @@ impl Driver for DownwardApiDriver {
         &self,
         request: &Request<'_>,
         local: &mut LocalVolume<'_>,
-    ) -> Result<Published, VolumeError> {
+    ) -> Result<PublishedVolume, VolumeError> {
         let source = Request::source(request.volume.downward_api.as_ref())?;
         let items = source.items.as_deref().unwrap_or_default();
         let files = files(request, items, source.default_mode)?;
@@ -52,14 +52,14 @@ pub(super) fn files(
 
 fn text_of(request: &Request<'_>, item: &DownwardAPIVolumeFile) -> Result<String, String> {
     if let Some(selector) = &item.field_ref {
-        return fields::field(request.pod, selector, request.facts);
+        return downward_api::field(request.pod, selector, request.facts);
     }
     let Some(selector) = &item.resource_field_ref else {
         return Err(format!("item {} has no source", item.path));
     };
     let name = selector.container_name.as_deref().unwrap_or_default();
     match spec::containers(request.pod).find(|it| it.name == name) {
-        Some(container) => fields::resource(container, selector, request.facts),
+        Some(container) => downward_api::resource(container, selector, request.facts),
         None => Err(format!("container {name} not found")),
     }
 }

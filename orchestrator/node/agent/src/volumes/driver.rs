@@ -14,7 +14,7 @@
 //!
 //! - Each call may be repeated, also after a restart of this program in the middle of it, and must then complete it.
 //! - The calls of one pod come one after the other, those of different pods side by side. They run on a thread that
-//!   may block: for the disk, or for the store, by the runtime's handle. What may hang belongs in [`crate::claims`].
+//!   may block: for the disk, or for the store, by the runtime's handle. What may hang belongs in [`crate::volume_manager`].
 //! - To take down there is only the record: the pod's object may be gone.
 //! - A driver mounts by [`LocalVolume::mount`] alone, which puts the mount on record first.
 
@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use podium_types::k8s::api::core::v1::{Pod, Volume};
 
 use super::{LocalVolume, VolumeError};
-use crate::fields::FieldFacts;
+use crate::downward_api::FieldInputs;
 
 /// A kind of volume.
 pub(crate) trait Driver: Send + Sync {
@@ -43,7 +43,7 @@ pub(crate) trait Driver: Send + Sync {
         &self,
         request: &Request<'_>,
         local: &mut LocalVolume<'_>,
-    ) -> Result<Published, VolumeError>;
+    ) -> Result<PublishedVolume, VolumeError>;
 
     /// Takes the volume from the pod.
     fn unpublish(&self, _: &mut LocalVolume<'_>) -> Result<(), VolumeError> {
@@ -60,7 +60,7 @@ pub(crate) trait Driver: Send + Sync {
 pub(crate) struct Request<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) volume: &'a Volume,
-    pub(crate) facts: &'a FieldFacts,
+    pub(crate) facts: &'a FieldInputs,
 }
 
 impl Request<'_> {
@@ -82,7 +82,7 @@ impl Request<'_> {
 
 /// A volume as containers get it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Published {
+pub(crate) struct PublishedVolume {
     /// The folder or file that is mounted into them.
     pub(crate) path: PathBuf,
     /// No container may write to it.

@@ -10,7 +10,7 @@ use rustix::mount::MountFlags;
 
 use super::driver::Driver;
 use super::local::FileSystem;
-use super::{LocalVolume, Published, Request, VolumeError, failed};
+use super::{LocalVolume, PublishedVolume, Request, VolumeError, failed};
 use crate::container;
 
 /// Any user of any of the pod's containers may write.
@@ -46,11 +46,11 @@ impl Driver for EmptyDirDriver {
         &self,
         request: &Request<'_>,
         local: &mut LocalVolume<'_>,
-    ) -> Result<Published, VolumeError> {
+    ) -> Result<PublishedVolume, VolumeError> {
         let source = Request::source(request.volume.empty_dir.as_ref())?;
         let in_memory = source.medium.as_deref() == Some("Memory");
         let path: PathBuf = if in_memory { local.in_memory() } else { local.on_disk() };
-        Ok(Published { path, pod_owned: true, ..Published::default() })
+        Ok(PublishedVolume { path, pod_owned: true, ..PublishedVolume::default() })
     }
 
     fn clean_up(&self, local: &mut LocalVolume<'_>) -> Result<(), VolumeError> {

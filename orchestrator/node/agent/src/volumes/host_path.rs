@@ -8,7 +8,7 @@ use std::path::Path;
 use podium_types::k8s::api::core::v1::Volume;
 
 use super::driver::Driver;
-use super::{LocalVolume, Published, Request, VolumeError, failed};
+use super::{LocalVolume, PublishedVolume, Request, VolumeError, failed};
 
 pub(super) struct HostPathDriver;
 
@@ -31,9 +31,9 @@ impl Driver for HostPathDriver {
         &self,
         request: &Request<'_>,
         _: &mut LocalVolume<'_>,
-    ) -> Result<Published, VolumeError> {
+    ) -> Result<PublishedVolume, VolumeError> {
         let source = Request::source(request.volume.host_path.as_ref())?;
-        Ok(Published { path: source.path.clone().into(), ..Published::default() })
+        Ok(PublishedVolume { path: source.path.clone().into(), ..PublishedVolume::default() })
     }
 }
 

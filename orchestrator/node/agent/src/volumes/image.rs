@@ -10,24 +10,24 @@ use podium_types::k8s::api::core::v1::{ImageVolumeSource, Pod, Volume};
 use serde::{Deserialize, Serialize};
 
 use super::driver::Driver;
-use super::{LocalVolume, Published, Request, VolumeError, VolumeFolders, volumes_of};
+use super::{LocalVolume, PublishedVolume, Request, VolumeDirs, VolumeError, volumes_of};
 use crate::sandbox::describe;
 
 /// The image that a volume shows.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Pinned {
+pub(crate) struct PinnedImage {
     /// Its reference by digest.
     pub(crate) id: String,
     /// Top first.
     pub(crate) layers: Vec<String>,
 }
 
-impl Pinned {
-    pub(crate) fn read(folders: &VolumeFolders, volume: &str) -> Option<Self> {
+impl PinnedImage {
+    pub(crate) fn read(folders: &VolumeDirs, volume: &str) -> Option<Self> {
         record::read(&folders.memory.join(volume)).ok().flatten()
     }
 
-    pub(crate) fn write(&self, folders: &VolumeFolders, volume: &str) -> Result<(), String> {
+    pub(crate) fn write(&self, folders: &VolumeDirs, volume: &str) -> Result<(), String> {
         fs::create_dir_all(&folders.memory).map_err(|error| describe(&error))?;
         record::write(&folders.memory.join(volume), self).map_err(|error| describe(&error))
     }
@@ -53,13 +53,13 @@ impl Driver for ImageDriver {
         &self,
         _: &Request<'_>,
         local: &mut LocalVolume<'_>,
-    ) -> Result<Published, VolumeError> {
-        let Some(Pinned { id, layers }) = Pinned::read(local.folders, local.name) else {
+    ) -> Result<PublishedVolume, VolumeError> {
+        let Some(PinnedImage { id, layers }) = PinnedImage::read(local.folders, local.name) else {
             return Err(VolumeError::Missing("its image is not here".to_owned()));
         };
         if layers.is_empty() {
             return Err(VolumeError::Invalid(format!("the image {id} has no layers")));
         }
-        Ok(Published { layers, read_only: true, ..Published::default() })
+        Ok(PublishedVolume { layers, read_only: true, ..PublishedVolume::default() })
     }
 }

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use rustix::mount::MountFlags;
 
 use super::record::VolumeRecords;
-use super::{VolumeError, VolumeFolders, failed};
+use super::{VolumeDirs, VolumeError, failed};
 use crate::mounts::{self, Mount};
-use crate::removal;
+use crate::remove_dir;
 
 /// A volume's own folders, and the only way for a driver to mount something.
 pub(crate) struct LocalVolume<'a> {
     pub(super) name: &'a str,
-    pub(super) folders: &'a VolumeFolders,
+    pub(super) folders: &'a VolumeDirs,
     pub(super) records: &'a mut VolumeRecords,
 }
 
@@ -57,6 +57,6 @@ impl LocalVolume<'_> {
 
     /// Removes one of the volume's folders, with what is on record as mounted for the volume.
     pub(super) fn remove(&self, folder: &Path) -> Result<(), VolumeError> {
-        Ok(removal::remove(folder, self.records.mounts(self.name))?)
+        Ok(remove_dir::remove(folder, self.records.mounts(self.name))?)
     }
 }

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use podium_types::k8s::api::core::v1::KeyToPath;
 
-use super::payload::{self, File, Files};
-use super::{Published, Request, VolumeError, failed};
+use super::atomic_writer::{self, File, Files};
+use super::{PublishedVolume, Request, VolumeError, failed};
 
 /// What is taken of an object.
 pub(super) struct Selection<'a> {
@@ -70,10 +70,15 @@ pub(super) fn publish(
     request: &Request<'_>,
     folder: PathBuf,
     files: &Files,
-) -> Result<Published, VolumeError> {
+) -> Result<PublishedVolume, VolumeError> {
     fs::create_dir_all(&folder).map_err(failed("make", &folder))?;
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o755))
         .map_err(failed("open", &folder))?;
-    payload::write(&folder, files, request.fs_group())?;
-    Ok(Published { path: folder, read_only: true, pod_owned: true, ..Published::default() })
+    atomic_writer::write(&folder, files, request.fs_group())?;
+    Ok(PublishedVolume {
+        path: folder,
+        read_only: true,
+        pod_owned: true,
+        ..PublishedVolume::default()
+    })
 }

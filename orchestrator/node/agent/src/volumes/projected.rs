@@ -7,14 +7,15 @@ use podium_types::k8s::api::core::v1::{
     PodCertificateProjection, ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
 
+use super::atomic_writer::{self, File, Files};
 use super::driver::Driver;
 use super::object_files::{self, Selection, mode_of};
-use super::payload::{self, File, Files};
 use super::{
-    LocalVolume, Published, Request, VolumeError, config_map, downward_api, secret, trust_bundle,
+    LocalVolume, PublishedVolume, Request, VolumeError, config_map, downward_api, secret,
+    trust_bundle,
 };
 use crate::certificates::{Certificates, Credential};
-use crate::interface::{CertificateWish, ObjectReader, PodRef, TokenWish};
+use crate::interface::{ObjectReader, PodCertificateParams, PodRef, PodTokenRequest};
 use crate::tokens::Tokens;
 
 /// The life of a token that nobody says; the API sets it in every pod.
@@ -39,7 +40,7 @@ impl Driver for ProjectedDriver {
         &self,
         request: &Request<'_>,
         local: &mut LocalVolume<'_>,
-    ) -> Result<Published, VolumeError> {
+    ) -> Result<PublishedVolume, VolumeError> {
         let source = Request::source(request.volume.projected.as_ref())?;
         let mut files = Files::new();
         for (index, part) in source.sources.iter().flatten().enumerate() {
@@ -73,12 +74,12 @@ impl ProjectedDriver {
         mode: Option<i32>,
         volume: &Path,
     ) -> Result<File, VolumeError> {
-        let wish = TokenWish {
+        let wish = PodTokenRequest {
             account: account_of(request),
             audience: part.audience.clone().unwrap_or_default(),
             seconds: part.expiration_seconds.unwrap_or(DEFAULT_SECONDS),
         };
-        let present = || payload::present(volume, &part.path);
+        let present = || atomic_writer::present(volume, &part.path);
         let token = self.tokens.get(&PodRef::of(request.pod), &wish, present);
         let token = token
             .map_err(|error| VolumeError::Missing(format!("failed to fetch token: {error}")))?;
@@ -93,7 +94,7 @@ impl ProjectedDriver {
         part: &PodCertificateProjection,
         volume: &Path,
     ) -> Result<Vec<(String, String)>, VolumeError> {
-        let wish = CertificateWish { account: account_of(request), source: part.clone() };
+        let wish = PodCertificateParams { account: account_of(request), source: part.clone() };
         let place = (request.volume.name.clone(), index);
         let paths = [&part.credential_bundle_path, &part.key_path, &part.certificate_chain_path];
         let paths = paths.map(|path| path.clone().filter(|path| !path.is_empty())).into_iter();
@@ -103,7 +104,8 @@ impl ProjectedDriver {
                 Ok(paths.zip(texts).filter_map(|(path, text)| Some((path?, text))).collect())
             }
             Err(why) => {
-                let present = |path: String| payload::present(volume, &path).map(|it| (path, it));
+                let present =
+                    |path: String| atomic_writer::present(volume, &path).map(|it| (path, it));
                 paths.flatten().map(present).collect::<Option<_>>().ok_or_else(|| {
                     let signer = &part.signer_name;
                     VolumeError::Missing(format!(

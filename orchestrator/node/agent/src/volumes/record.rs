@@ -1,6 +1,6 @@
 //! What the volumes of a pod hold of this node, on disk before it is so: `<state>/<uid>/volumes.record`.
 //!
-//! Written whole and durably. Its encoding does not describe itself: a variant of [`Stored`] is frozen once it has
+//! Written whole and durably. Its encoding does not describe itself: a variant of [`VersionedRecord`] is frozen once it has
 //! shipped, and a change is a new variant.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::mounts::Mount;
 const NAME: &str = "volumes.record";
 
 #[derive(Serialize, Deserialize)]
-enum Stored {
+enum VersionedRecord {
     V1(BTreeMap<String, VolumeRecord>),
 }
 
@@ -44,7 +44,7 @@ impl VolumeRecords {
             tracing::error!(%error, "the record of a pod's volumes cannot be used");
             None
         });
-        let volumes = stored.map(|Stored::V1(volumes)| volumes).unwrap_or_default();
+        let volumes = stored.map(|VersionedRecord::V1(volumes)| volumes).unwrap_or_default();
         Self { file, volumes }
     }
 
@@ -94,7 +94,7 @@ impl VolumeRecords {
     fn write(&self) -> Result<(), VolumeError> {
         let folder = self.file.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder).map_err(failed("make", folder))?;
-        let written = record::write(&self.file, &Stored::V1(self.volumes.clone()));
+        let written = record::write(&self.file, &VersionedRecord::V1(self.volumes.clone()));
         written.map_err(|error| match error {
             RecordError::Io { action, path, source } => VolumeError::Io { action, path, source },
             RecordError::Damaged { .. } => VolumeError::Invalid(error.to_string()),
@@ -133,6 +133,8 @@ mod tests {
 
     #[test]
     fn mount_record_format_matches_its_fixtures() {
-        podium_formats::Format::new("mount-record", 1).postcard::<Stored>("record").check();
+        podium_formats::Format::new("mount-record", 1)
+            .postcard::<VersionedRecord>("record")
+            .check();
     }
 }

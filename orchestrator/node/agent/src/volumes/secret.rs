@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use podium_types::k8s::api::core::v1::{Secret, Volume};
 
+use super::atomic_writer::Files;
 use super::driver::Driver;
 use super::object_files::{self, Selection};
-use super::payload::Files;
-use super::{LocalVolume, Published, Request, VolumeError};
+use super::{LocalVolume, PublishedVolume, Request, VolumeError};
 use crate::interface::ObjectReader;
 
 pub(super) struct SecretDriver {
@@ -27,7 +27,7 @@ impl Driver for SecretDriver {
         &self,
         request: &Request<'_>,
         local: &mut LocalVolume<'_>,
-    ) -> Result<Published, VolumeError> {
+    ) -> Result<PublishedVolume, VolumeError> {
         let source = Request::source(request.volume.secret.as_ref())?;
         let wanted = Selection {
             name: source.secret_name.as_deref().unwrap_or_default(),

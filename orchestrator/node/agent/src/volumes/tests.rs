@@ -10,10 +10,11 @@ use podium_types::k8s::api::core::v1::{ConfigMap, Pod, Secret};
 use podium_types::kinds::certificates::pem;
 use serde_json::{Value, json};
 
-use super::{Published, PublishedVolumes, VolumeError, VolumeFolders, Volumes};
-use crate::fields::FieldFacts;
+use super::{PublishedVolume, PublishedVolumes, VolumeDirs, VolumeError, Volumes};
+use crate::downward_api::FieldInputs;
 use crate::interface::{
-    BoxFuture, ObjectReader, PodRef, PodToken, ServiceAddress, TokenError, TokenSource, TokenWish,
+    BoxFuture, ObjectReader, PodRef, PodToken, PodTokenRequest, ServiceAddress, TokenError,
+    TokenSource,
 };
 use crate::mounts::{self, testing::in_own_mounts};
 use crate::tokens::Tokens;
@@ -62,7 +63,7 @@ impl TokenSource for NoTokens {
     fn fetch<'a>(
         &'a self,
         _: &'a PodRef,
-        _: &'a TokenWish,
+        _: &'a PodTokenRequest,
     ) -> BoxFuture<'a, Result<PodToken, TokenError>> {
         Box::pin(std::future::ready(Err(TokenError("there are none".to_owned()))))
     }
@@ -71,7 +72,7 @@ impl TokenSource for NoTokens {
 /// The volumes of one pod on a node with one ConfigMap.
 struct Node {
     dir: tempfile::TempDir,
-    folders: VolumeFolders,
+    folders: VolumeDirs,
     objects: Arc<Objects>,
     volumes: Volumes,
 }
@@ -80,8 +81,7 @@ impl Node {
     fn with(map: Value) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let of = |name: &str| dir.path().join(name);
-        let folders =
-            VolumeFolders { pod: of("pod"), disk: of("pod/volumes"), memory: of("memory") };
+        let folders = VolumeDirs { pod: of("pod"), disk: of("pod/volumes"), memory: of("memory") };
         let objects = Arc::new(Objects { map: Mutex::new(Some(map)) });
         let reader: Arc<dyn ObjectReader> = objects.clone();
         let tokens = Arc::new(Tokens::new(Arc::new(NoTokens)));
@@ -90,7 +90,7 @@ impl Node {
     }
 
     fn set_up(&self, pod: &Pod) -> Result<PublishedVolumes, String> {
-        self.volumes.set_up(pod, &self.folders, &FieldFacts::default())
+        self.volumes.set_up(pod, &self.folders, &FieldInputs::default())
     }
 
     /// Where the volume `v` of a pod is.
@@ -103,7 +103,7 @@ impl Node {
     }
 
     fn refresh(&self, pod: &Pod) {
-        self.volumes.refresh(pod, &self.folders, &FieldFacts::default()).expect("a refresh");
+        self.volumes.refresh(pod, &self.folders, &FieldInputs::default()).expect("a refresh");
     }
 }
 
@@ -169,7 +169,8 @@ fn secrets_and_projections_stay_in_memory() {
         json!([{"name": "s", "secret": {"secretName": "key"}}, {"name": "p", "projected": projected}]),
     );
     let volumes = node.set_up(&pod).expect("volumes");
-    let in_memory = |it: &Published| it.read_only && it.path.starts_with(&node.folders.memory);
+    let in_memory =
+        |it: &PublishedVolume| it.read_only && it.path.starts_with(&node.folders.memory);
     assert!(volumes.values().all(in_memory));
     let read = |volume: &str, name: &str| {
         let volume = volumes.get(volume).expect("the volume");

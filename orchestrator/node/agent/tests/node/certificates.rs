@@ -3,11 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
-use podium_agent::{Change, SignerAnswer};
+use podium_agent::{Change, SignerResponse};
 use podium_types::kinds::certificates::pem;
 use serde_json::{Value, json};
 
-use super::surroundings::{Known, Machine};
+use super::fixture::{FakeState, Machine};
 
 fn projecting(source: Value) -> Value {
     json!({
@@ -20,7 +20,7 @@ fn file(machine: &Machine, name: &str) -> String {
     fs::read_to_string(machine.shim_dir("u").join("volumes/v").join(name)).unwrap_or_default()
 }
 
-fn has_told(known: &Known, reason: &str, words: &str) -> bool {
+fn has_told(known: &FakeState, reason: &str, words: &str) -> bool {
     known.events.iter().any(|event| event.starts_with(reason) && event.contains(words))
 }
 
@@ -49,7 +49,7 @@ fn certified() -> Value {
 
 /// Signers give this to the request that waits, and nothing to the next.
 fn issue(machine: &Machine, chain: &str, refresh_after: Duration) {
-    let answer = SignerAnswer::Issued { chain: chain.to_owned(), refresh_after };
+    let answer = SignerResponse::Issued { chain: chain.to_owned(), refresh_after };
     machine.known(|known| known.answer = Some(answer));
 }
 
@@ -73,10 +73,11 @@ async fn pod_waits_for_its_certificate_and_gets_the_next_with_another_key() {
 async fn pod_is_told_that_its_certificate_is_denied() {
     let machine = Machine::new();
     let (verdict, message) = ("Denied".to_owned(), "not you".to_owned());
-    machine.known(|known| known.answer = Some(SignerAnswer::Refused { verdict, message }));
+    machine.known(|known| known.answer = Some(SignerResponse::Refused { verdict, message }));
     let agent = machine.agent().await;
     agent.take(Change::Pod(machine.create("u", certified()))).await;
-    let told = |known: &Known| ["Denied", "FailedMount"].map(|it| has_told(known, it, "not you"));
+    let told =
+        |known: &FakeState| ["Denied", "FailedMount"].map(|it| has_told(known, it, "not you"));
     machine.wait("both events", |known| told(known) == [true; 2]).await;
     assert_eq!(machine.known(|known| (known.requests, known.attached.len())), (1, 0));
 }

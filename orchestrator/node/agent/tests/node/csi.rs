@@ -15,13 +15,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use podium_agent::Change;
 use podium_types::kind::resources;
-use podium_types::protobuf::{Fields, Raw};
+use podium_types::protobuf::{Fields, WireValue};
 use podium_types::storage::attachment_name;
 use serde_json::json;
 use tokio::net::UnixListener;
 
-use super::claims::{claiming, delete, run, says, start};
-use super::surroundings::Machine;
+use super::fixture::Machine;
+use super::pvcs::{claiming, delete, run, says, start};
 
 const NAME: &str = "csi.test";
 const SOCKET: &str = "kubelet/plugins_registry/test-reg.sock";
@@ -46,11 +46,11 @@ fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
 
 fn show(message: &[u8]) -> String {
     let one = |(number, raw)| match raw {
-        Raw::Bytes(text) if text.iter().all(|byte| (b' '..=b'~').contains(byte)) => {
+        WireValue::Bytes(text) if text.iter().all(|byte| (b' '..=b'~').contains(byte)) => {
             format!("{number}:{}", String::from_utf8_lossy(text))
         }
-        Raw::Bytes(inner) => format!("{number}{{{}}}", show(inner)),
-        Raw::Number(value) | Raw::Fixed(value) => format!("{number}={value}"),
+        WireValue::Bytes(inner) => format!("{number}{{{}}}", show(inner)),
+        WireValue::Number(value) | WireValue::Fixed(value) => format!("{number}={value}"),
     };
     Fields::of(message).map(|found| one(found.expect("protobuf"))).collect::<Vec<_>>().join(" ")
 }
@@ -81,7 +81,7 @@ impl Driver {
         let method = request.uri().path().to_owned();
         let message = request.collect().await?.to_bytes().split_off(5);
         for found in Fields::of(&message).filter(|_| method.ends_with("/NodePublishVolume")) {
-            if let Ok((4, Raw::Bytes(target))) = found {
+            if let Ok((4, WireValue::Bytes(target))) = found {
                 fs::create_dir_all(OsStr::from_bytes(target)).expect("the target");
             }
         }

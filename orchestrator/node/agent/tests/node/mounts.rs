@@ -9,8 +9,8 @@ use rustix::mount::{
 };
 use serde_json::{Value, json};
 
+use super::fixture::Machine;
 use super::pods::killable;
-use super::surroundings::Machine;
 
 /// Runs `work` on a thread whose mounts, and those of all threads that it starts, the machine does not see.
 pub(crate) fn in_own_mounts(work: impl FnOnce() + Send) {
@@ -61,7 +61,7 @@ fn what_is_mounted_in_a_pods_folder_outlives_the_pod_and_a_restart_in_its_remova
         let (first, agent) = killable(&machine, Some("u"));
         let points = mount_in(&machine.path("state/u/volumes/data"), &disk);
         let kept = || points.iter().all(|point| point.join("kept").exists());
-        let refusals = |known: &super::surroundings::Known| {
+        let refusals = |known: &super::fixture::FakeState| {
             let names = |event: &&String| {
                 event.starts_with("FailedKillPod") && event.contains("something is mounted there")
             };

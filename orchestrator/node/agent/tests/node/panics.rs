@@ -1,10 +1,10 @@
 //! Panics in a pod's commands. The fake cluster panics on a ConfigMap whose data is not a map.
 
 use podium_agent::Change;
-use podium_types::containment::{self, PANICKED};
+use podium_types::panic_containment::{self, PANICKED};
 use serde_json::{Value, json};
 
-use crate::surroundings::Machine;
+use crate::fixture::Machine;
 
 fn mounting(config_map: &str) -> Value {
     let mounts = json!([{"name": "v", "mountPath": "/v"}]);
@@ -16,7 +16,7 @@ fn mounting(config_map: &str) -> Value {
 
 #[tokio::test]
 async fn quarantined_pods_can_be_deleted_or_retried_while_others_run() {
-    containment::enable();
+    panic_containment::enable();
     let machine = Machine::new();
     let set = |name: &str, data| machine.known(|it| it.config_maps.insert(name.to_owned(), data));
     set("poison", json!(1));
@@ -31,7 +31,7 @@ async fn quarantined_pods_can_be_deleted_or_retried_while_others_run() {
         })
         .await;
     machine.wait_running("other", "c", 0).await;
-    assert_eq!((containment::quarantined(), containment::counts()["kubelet"]), (2, 2));
+    assert_eq!((panic_containment::quarantined(), panic_containment::counts()["kubelet"]), (2, 2));
 
     agent.take(Change::Pod(machine.delete("deleted"))).await;
     machine.wait("the deletion", |it| it.deleted.contains("deleted")).await;
@@ -39,5 +39,5 @@ async fn quarantined_pods_can_be_deleted_or_retried_while_others_run() {
     set("poison", json!({}));
     agent.take(Change::ConfigMap { namespace: "ns".to_owned(), name: "poison".to_owned() }).await;
     machine.wait_running("retried", "c", 0).await;
-    assert_eq!(containment::quarantined(), 0);
+    assert_eq!(panic_containment::quarantined(), 0);
 }

@@ -7,7 +7,7 @@ use podium_agent::{Agent, Change, ExecOptions, LogError, LogOptions, StreamError
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::surroundings::Machine;
+use super::fixture::Machine;
 
 fn redis() -> serde_json::Value {
     json!({

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use podium_agent::Change;
 use serde_json::json;
 
-use crate::surroundings::{Known, Machine};
+use crate::fixture::{FakeState, Machine};
 
-fn is_ready(known: &Known) -> bool {
+fn is_ready(known: &FakeState) -> bool {
     let conditions = known.status("u").and_then(|it| it.conditions.as_ref());
     conditions.is_some_and(|all| all.iter().any(|it| it.type_ == "Ready" && it.status == "True"))
 }

@@ -7,16 +7,16 @@ use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::Server;
 use podium_api::machines::MachineStreams;
 use podium_backup::wire::COPY_PORT;
-use podium_backup_service::{Backups, Desk, Holder, Spare};
+use podium_backup_service::{BackupAgent, BackupHandler, Backups, WorkerCopyStore};
 
-use super::{Parts, STATE, VoterParts};
-use crate::machine_api::local::Hold;
+use super::{NodeContext, STATE, VoterParts};
+use crate::machine_api::local::BackupSessionFn;
 
-impl Parts {
+impl NodeContext {
     /// This machine's part. A spare that it has is offered from now on, whether a voter is heard or not.
-    pub(super) fn start_holder(&self) -> Box<Hold> {
-        let spare = Spare::open(Path::new(STATE).join("spare"), COPY_PORT);
-        let holder = Arc::new(Holder { disks: Arc::clone(&self.disks), spare });
+    pub(super) fn start_holder(&self) -> Box<BackupSessionFn> {
+        let spare = WorkerCopyStore::open(Path::new(STATE).join("spare"), COPY_PORT);
+        let holder = Arc::new(BackupAgent { disks: Arc::clone(&self.disks), spare });
         Box::new(move || holder.connect())
     }
 
@@ -44,7 +44,7 @@ impl Parts {
             snapshots: tokio::sync::Mutex::default(),
             beginning: tokio::sync::Mutex::default(),
         });
-        server.back_up_by(Arc::new(Desk(Arc::clone(&backups))));
+        server.back_up_by(Arc::new(BackupHandler(Arc::clone(&backups))));
         tokio::spawn(backups.run());
     }
 }

@@ -6,13 +6,13 @@ use std::time::Instant;
 
 use podium_init::protocol::{Health, NodeReport};
 use podium_node_common::init_client::{self, InitEvents};
-use podium_node_health::self_check::{self, Checkup};
+use podium_node_health::self_check::{self, HealthCheck};
 use tokio::sync::watch;
 
 use super::API_PORT;
 
 /// What the node's parts say of it.
-pub(super) struct Said {
+pub(super) struct ReportedState {
     /// Its name, once it is known.
     pub(super) name: watch::Sender<String>,
     /// Why it has no place in its cluster, …
@@ -24,13 +24,13 @@ pub(super) struct Said {
     /// Whether its Node is in the API.
     pub(super) registered: watch::Sender<bool>,
     /// Where it is looked at whether they do their work.
-    pub(super) checkup: Arc<Checkup>,
+    pub(super) checkup: Arc<HealthCheck>,
 }
 
-impl Said {
+impl ReportedState {
     /// Begins to tell PID 1 how the node is: from the first moment, as one that says nothing is taken for one that hangs.
     pub(super) fn start(machine: &InitEvents, name: String, factor: u32, started: Instant) -> Self {
-        let (checkup, slots) = (Arc::new(Checkup::default()), machine.slots.clone());
+        let (checkup, slots) = (Arc::new(HealthCheck::default()), machine.slots.clone());
         let (look, health) = watch::channel(Health::default());
         tokio::spawn(self_check::run(Arc::clone(&checkup), slots, factor, look));
         let (name, named) = watch::channel(name);
@@ -61,7 +61,7 @@ struct Reporter {
     is_registered: watch::Receiver<bool>,
     /// Comes with every look: a node that says nothing any more hangs.
     health: watch::Receiver<Health>,
-    checkup: Arc<Checkup>,
+    checkup: Arc<HealthCheck>,
     started: Instant,
 }
 
@@ -102,7 +102,7 @@ impl Reporter {
 }
 
 /// What this machine is of the cluster, and the voters that are not Ready. Workers may be thousands, and none is missed by all.
-fn standing(checkup: &Checkup) -> Option<(String, Vec<String>)> {
+fn standing(checkup: &HealthCheck) -> Option<(String, Vec<String>)> {
     let (parts, directory) = (checkup.parts.get()?, checkup.directory.get()?.borrow());
     let view = parts.state.local();
     let voters = directory.iter().filter(|(_, entry)| entry.voter).map(|(name, _)| name);

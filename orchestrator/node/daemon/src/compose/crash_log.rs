@@ -6,37 +6,38 @@ use std::sync::Arc;
 use podium_agent::Agent;
 use podium_api::machines::MachineStreams;
 use podium_images::Images;
-use podium_init::recorder::{COPIES, FOLDER};
-use podium_node_telemetry::crash_log::{Copies, LastWords};
-use podium_upgrade::Os;
-use podium_uplink::withdrawal::Progress;
+use podium_init::flight_recorder::{COPIES, FOLDER};
+use podium_node_telemetry::crash_log::{CrashLogReplicator, PeerLogs};
+use podium_upgrade::OsUpgrader;
+use podium_uplink::endpoint_draining::DrainProgress;
 
-use super::Parts;
+use super::NodeContext;
 use crate::machine_api::Machines;
-use crate::machine_api::local::{Measure, Metrics, TakeImage, ThisMachine};
+use crate::machine_api::local::{Metrics, StatsFn, TakeImage, ThisMachine};
 
-impl Parts {
+impl NodeContext {
     /// Has others keep what this machine says. Returns what it keeps of others, and the machine itself, as it is asked.
     pub(super) fn start_recorder(
         &self,
-        os: Arc<Os>,
+        os: Arc<OsUpgrader>,
         agent: Agent,
         images: Images,
-        progress: Arc<Progress>,
-    ) -> (Arc<Copies>, Arc<dyn MachineStreams>) {
+        progress: Arc<DrainProgress>,
+    ) -> (Arc<PeerLogs>, Arc<dyn MachineStreams>) {
         let (name, machines) = (self.name.clone(), self.directory.clone());
         let peers = Arc::clone(&self.cluster.peers);
-        let last_words = LastWords { name: name.clone(), peers, machines: machines.clone() };
+        let last_words =
+            CrashLogReplicator { name: name.clone(), peers, machines: machines.clone() };
         tokio::spawn(last_words.run(self.machine_status.clone()));
         let folder = Path::new(FOLDER);
-        let copies = Copies { name: name.clone(), folder: folder.join(COPIES), machines };
+        let copies = PeerLogs { name: name.clone(), folder: folder.join(COPIES), machines };
         let take_image: Box<TakeImage> = Box::new(move |image, bytes, body| {
             let os = Arc::clone(&os);
             Box::pin(async move { os.take(&image, bytes, body).await })
         });
         let pages = self.start_telemetry(agent.clone(), progress);
         let metrics: Box<Metrics> = Box::new(move |page| Box::pin(Arc::clone(&pages).text(page)));
-        let measure: Box<Measure> = Box::new(move |depth| {
+        let measure: Box<StatsFn> = Box::new(move |depth| {
             let agent = agent.clone();
             Box::pin(async move { agent.usage(depth).await })
         });

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use podium_node_network::gateway::Gateway;
 use podium_node_network::gateway::process::Process;
 use podium_node_network::gateway::status_writer::Leader;
-use podium_uplink::withdrawal::Progress;
+use podium_uplink::endpoint_draining::DrainProgress;
 
-use super::Parts;
+use super::NodeContext;
 use crate::builtin_objects;
 
-impl Parts {
+impl NodeContext {
     /// Before the service table is first programmed: from now on a pod that ends waits for the gateway too.
-    pub(super) fn start_gateway(&self, progress: &Arc<Progress>) {
+    pub(super) fn start_gateway(&self, progress: &Arc<DrainProgress>) {
         progress.routed(0);
         let pipeline = self.voter.as_ref().map(|voter| voter.pipeline.clone());
         if let Some(pipeline) = &pipeline {

@@ -5,14 +5,17 @@ use std::sync::Arc;
 
 use podium_node_network::load_balancer_announcer::{self, Announcer};
 use podium_pki::ca::ServerNames;
-use podium_uplink::heartbeat::Board;
+use podium_uplink::heartbeat::HeartbeatTable;
 use tokio::sync::watch;
 
-use super::{CLOSING, Parts};
+use super::{CLOSING, NodeContext};
 
-impl Parts {
+impl NodeContext {
     /// Announces what this node is chosen for. Gives what waits, when the machine ends, until others have taken over.
-    pub(super) fn start_announcer(&self, board: Arc<Board>) -> impl Future<Output = ()> + use<> {
+    pub(super) fn start_announcer(
+        &self,
+        board: Arc<HeartbeatTable>,
+    ) -> impl Future<Output = ()> + use<> {
         let (chosen, mut is_chosen) = watch::channel(false);
         let announcer = Announcer {
             store: Arc::clone(&self.state),

@@ -5,40 +5,40 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use podium_api::Pipeline;
-use podium_api::callbacks::Https;
-use podium_api::client::Enrolment;
-use podium_api::client::{SharedClient, Voter};
+use podium_api::client::JoinRequest;
+use podium_api::client::{LocalClient, SharedClient};
+use podium_api::host_traits::Clock;
 use podium_api::http::{Aggregator, Server};
-use podium_api::seams::Clock;
-use podium_bootstrap::{Joined, MemberList};
+use podium_api::webhook_client::HttpsClient;
+use podium_bootstrap::{JoinResponse, MemberList};
 use podium_control_plane::RaftStore;
 use podium_init::config::MachineConfig;
 use podium_link::Cidr;
-use podium_membership::join_server::{self, Enroller};
+use podium_membership::join_server::{self, JoinServer};
 use podium_membership::startup::Cluster;
 use podium_membership::{address_verification, join_client};
 use podium_node_telemetry::metrics::voter::VoterMetrics;
-use podium_pki::ca::{Authority, Published, front_proxy};
-use podium_pki::node_credential::Keeper;
+use podium_pki::ca::{CertificateAuthority, PublishedKeys, front_proxy};
+use podium_pki::node_credential::CredentialRenewer;
 use podium_pki::service_account_tokens;
-use podium_store::{HistoryLimits, Mirror, StoreHandle};
-use podium_uplink::directory::{self, Directory};
+use podium_store::{HistoryLimits, StoreHandle, WatchCache};
+use podium_uplink::machine_directory::{self, MachineDirectory};
 use podium_uplink::voters::VoterKeyCache;
-use podium_uplink::worker::{self, AnyVoter, Remote};
+use podium_uplink::worker::{self, AnyVoter, RemoteClient};
 use tokio::sync::watch;
 
 use super::cidrs::pipeline_config;
-use super::{Anew, STATE};
+use super::{RestartSender, STATE};
 
 /// What a machine is of the cluster.
 pub(super) struct Membership {
     pub(super) state: Arc<dyn StoreHandle>,
     /// The same on a worker.
-    pub(super) mirror: Option<Mirror>,
+    pub(super) mirror: Option<WatchCache>,
     pub(super) client: SharedClient,
     /// What the API's servers and tokens are known by.
-    pub(super) published: watch::Receiver<Published>,
-    pub(super) directory: watch::Receiver<Directory>,
+    pub(super) published: watch::Receiver<PublishedKeys>,
+    pub(super) directory: watch::Receiver<MachineDirectory>,
     pub(super) voter: Option<VoterParts>,
     pub(super) node_pods: Cidr,
 }
@@ -48,11 +48,11 @@ pub(super) struct VoterParts {
     pub(super) store: Arc<RaftStore>,
     pub(super) pipeline: Pipeline,
     /// How the pipeline calls servers of others.
-    pub(super) https: Arc<Https>,
-    pub(super) authority: Arc<Authority>,
+    pub(super) https: Arc<HttpsClient>,
+    pub(super) authority: Arc<CertificateAuthority>,
     pub(super) aggregator: Arc<Aggregator>,
     pub(super) metrics: Arc<VoterMetrics>,
-    pub(super) anew: Anew,
+    pub(super) anew: RestartSender,
 }
 
 impl VoterParts {
@@ -77,12 +77,12 @@ pub(super) async fn voter(
     name: &str,
     cluster: &Cluster,
     clock: &Arc<dyn Clock>,
-    (no_place, anew): (&watch::Sender<Option<String>>, Anew),
+    (no_place, anew): (&watch::Sender<Option<String>>, RestartSender),
 ) -> anyhow::Result<Membership> {
     let store = Arc::clone(&cluster.store);
     let state: Arc<dyn StoreHandle> = store.clone();
     let own_authorities = config.machine.certificates.clone().unwrap_or_default();
-    let https = Arc::new(Https::new(Arc::clone(&state)).trusting(own_authorities));
+    let https = Arc::new(HttpsClient::new(Arc::clone(&state)).trusting(own_authorities));
     let expressions = podium_cel::Pool::new(
         &[podium_cel::ROLE],
         podium_cel::Limits::within(podium_upgrade::free_memory_bytes()),
@@ -92,22 +92,23 @@ pub(super) async fn voter(
             .with_expressions(Arc::new(expressions))
             .with_callbacks(https.clone())
             .with_leaders(cluster.former.clone());
-    let client: SharedClient = Arc::new(Voter::new(pipeline.clone(), name));
+    let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();
     let in_cloud = config.cluster.external_cloud;
-    let enrolment = Enrolment { name: name.to_owned(), key, voter: true, may_vote: true, in_cloud };
-    let authority = Arc::new(Authority::obtain(&*state).await?);
+    let enrolment =
+        JoinRequest { name: name.to_owned(), key, voter: true, may_vote: true, in_cloud };
+    let authority = Arc::new(CertificateAuthority::obtain(&*state).await?);
     tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&state)));
     service_account_tokens::prepare(Arc::clone(&state)).await;
     let node_pods = join_client::enrol(&enrolment, &client, || state.local(), no_place).await;
-    let directory = directory::follow(Arc::clone(&state), &cluster.voters);
+    let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
     tokio::spawn(join_server::found_token(pipeline.clone()));
     tokio::spawn(address_verification::prove(
         Arc::clone(&state),
         Arc::clone(&client),
         Arc::clone(&cluster.peers),
     ));
-    let admission = Enroller {
+    let admission = JoinServer {
         pipeline: pipeline.clone(),
         cluster: cluster.id,
         authority_pem: authority.pem(),
@@ -116,7 +117,7 @@ pub(super) async fn voter(
     };
     // Nobody else sets it.
     let _ = cluster.former.join_handler.set(Arc::new(admission));
-    let place = Joined {
+    let place = JoinResponse {
         cluster: cluster.id,
         authority_pem: authority.pem(),
         pods: node_pods.to_string(),
@@ -128,7 +129,7 @@ pub(super) async fn voter(
     tokio::spawn(async move {
         held.send_replace(Some(seating.hold(&member, &others, place).await));
     });
-    let published = Published::at_first(&authority.pem()).follow(Arc::clone(&state));
+    let published = PublishedKeys::at_first(&authority.pem()).follow(Arc::clone(&state));
     let aggregator = Aggregator::new(pipeline.clone());
     let metrics = VoterMetrics::start(Arc::clone(&state));
     let voter = Some(VoterParts { store, pipeline, https, aggregator, authority, metrics, anew });
@@ -139,15 +140,15 @@ pub(super) async fn voter(
 pub(super) fn worker(
     name: &str,
     cluster: &Cluster,
-    joined: &Joined,
-    anew: Anew,
+    joined: &JoinResponse,
+    anew: RestartSender,
 ) -> anyhow::Result<Membership> {
-    let mirror = Mirror::new(cluster.identity.member, HistoryLimits::default());
+    let mirror = WatchCache::new(cluster.identity.member, HistoryLimits::default());
     let state: Arc<dyn StoreHandle> = Arc::new(mirror.clone());
-    let directory = directory::follow(Arc::clone(&state), &cluster.voters);
+    let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
     let dial = Arc::new(any_voter(cluster));
-    let client: SharedClient = Arc::new(Remote::new(dial.clone()));
-    let at_first = Published::at_first(&joined.authority_pem);
+    let client: SharedClient = Arc::new(RemoteClient::new(dial.clone()));
+    let at_first = PublishedKeys::at_first(&joined.authority_pem);
     let published = at_first.clone().follow(Arc::clone(&state));
     tokio::spawn(keep_credential(name.to_owned(), at_first, Arc::clone(&state), dial.clone()));
     let mut hearsay =
@@ -178,11 +179,13 @@ pub(super) fn worker(
 /// Once the state is there: the authority may be another than when this machine joined.
 async fn keep_credential(
     name: String,
-    at_first: Published,
+    at_first: PublishedKeys,
     state: Arc<dyn StoreHandle>,
     dial: Arc<dyn worker::Dial>,
 ) {
-    podium_uplink::follow::first_known(&*state).await;
+    podium_uplink::informer::first_known(&*state).await;
     let identity = Path::new(STATE).join("identity");
-    Keeper::new(&identity, &name, at_first.follow(state), dial).run(watch::Sender::new(None)).await;
+    CredentialRenewer::new(&identity, &name, at_first.follow(state), dial)
+        .run(watch::Sender::new(None))
+        .await;
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use podium_membership::netboot::Netboot;
 
-use super::Parts;
+use super::NodeContext;
 
-impl Parts {
+impl NodeContext {
     /// Every node can boot them. To let one in takes a voter, who may write Machines.
     pub(super) fn start_netboot(&self) {
         if self.config.netboot.is_none() {

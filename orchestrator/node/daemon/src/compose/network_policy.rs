@@ -3,16 +3,19 @@
 use std::sync::{Arc, PoisonError};
 
 use anyhow::Context as _;
-use podium_node_network::network_policy_enforcement::{Filtered, Following};
+use podium_node_network::network_policy_enforcement::{PolicyContext, PolicyPodNetwork};
 use podium_node_network::pod_network::Network;
 
-use super::{API_PORT, Parts};
+use super::{API_PORT, NodeContext};
 
-impl Parts {
+impl NodeContext {
     /// Starts the filter; pods join the network through what this gives.
-    pub(super) fn start_filter(&self, network: Network) -> anyhow::Result<Filtered<Network>> {
+    pub(super) fn start_filter(
+        &self,
+        network: Network,
+    ) -> anyhow::Result<PolicyPodNetwork<Network>> {
         let attached = self.dataplane.lock().unwrap_or_else(PoisonError::into_inner).attached();
-        let following = Following {
+        let following = PolicyContext {
             store: Arc::clone(&self.state),
             name: self.name.clone(),
             families: self.families.clone(),
@@ -21,6 +24,6 @@ impl Parts {
             overlay: self.overlay.clone(),
             api_port: API_PORT,
         };
-        Ok(Filtered::start(network, attached.context("look for pods' links")?, following))
+        Ok(PolicyPodNetwork::start(network, attached.context("look for pods' links")?, following))
     }
 }

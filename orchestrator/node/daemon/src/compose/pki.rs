@@ -4,19 +4,24 @@ use std::sync::Arc;
 
 use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::{Server, tls_config_on_record};
-use podium_leader::Leading;
-use podium_pki::ca::{Orders, Shown, Turner};
+use podium_leader::ControllerManager;
+use podium_pki::ca::{RotationController, RotationHandler, ServingCertificate};
 use tokio_rustls::TlsAcceptor;
 
-use super::Parts;
+use super::NodeContext;
 use super::membership::VoterParts;
-use crate::leader_environment::Here;
+use crate::leader_environment::NodeLeaderEnv;
 
-impl Parts {
+impl NodeContext {
     /// Runs the controllers whenever this member leads, and takes the turns of keys.
-    pub(super) fn lead(&self, voter: &VoterParts, mut leading: Leading, here: Arc<Here>) {
+    pub(super) fn lead(
+        &self,
+        voter: &VoterParts,
+        mut leading: ControllerManager,
+        here: Arc<NodeLeaderEnv>,
+    ) {
         let by_itself = self.config.cluster.issuer.is_none();
-        tokio::spawn(Turner::new(voter.pipeline.clone(), by_itself).run());
+        tokio::spawn(RotationController::new(voter.pipeline.clone(), by_itself).run());
         let authority = Arc::clone(&voter.authority);
         let state = Arc::clone(&self.state);
         tokio::spawn(async move {
@@ -38,12 +43,12 @@ impl Parts {
         &self,
         voter: &VoterParts,
         server: &Server,
-        shown: Shown,
+        shown: ServingCertificate,
         admin: &AdminKey,
     ) -> anyhow::Result<TlsAcceptor> {
         let (store, authority) = (Arc::clone(&self.state), Arc::clone(&voter.authority));
         let tls = tls_config_on_record(Arc::clone(&store), Arc::new(shown), admin.clone())?;
-        server.rotate_by(Arc::new(Orders { store, authority, configured: admin.clone() }));
+        server.rotate_by(Arc::new(RotationHandler { store, authority, configured: admin.clone() }));
         Ok(TlsAcceptor::from(Arc::new(tls)))
     }
 }

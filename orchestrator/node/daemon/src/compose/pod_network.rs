@@ -7,10 +7,10 @@ use anyhow::Context as _;
 use podium_agent::Agent;
 use podium_dataplane::overlay::{OverlayConfig, OverlayMode};
 use podium_dataplane::{Dataplane, DataplaneConfig};
-use podium_node_network::overlay::{self, Following};
+use podium_node_network::overlay::{self, OverlayContext};
 use tokio::sync::watch;
 
-use super::Parts;
+use super::NodeContext;
 use super::cidrs::Ranges;
 
 /// What pods' links start from, less what the overlay adds; they follow the machine's link when it is looked at.
@@ -31,7 +31,7 @@ pub(super) fn for_pods(all: &[IpAddr]) -> Vec<IpAddr> {
     [true, false].into_iter().filter_map(first).collect()
 }
 
-impl Parts {
+impl NodeContext {
     /// Keeps the ways to other nodes' pods, and tells this node's pods where it is. The receiver says whether the kernel has what that takes.
     pub(super) fn start_paths(&self, agent: Agent) -> watch::Receiver<bool> {
         let mut addresses = self.machine.addresses.clone();
@@ -48,7 +48,7 @@ impl Parts {
             }
         });
         let (works, working) = watch::channel(false);
-        tokio::spawn(overlay::run(Following {
+        tokio::spawn(overlay::run(OverlayContext {
             store: Arc::clone(&self.state),
             name: self.name.clone(),
             config: OverlayConfig {

@@ -6,27 +6,27 @@ use std::time::Instant;
 
 use podium_agent::Agent;
 use podium_init::protocol::StateStatus;
-use podium_node_health::problem_detector::failing_disk::{self, Suspicion};
-use podium_node_health::problem_detector::{Finding, Neighbours, Symptoms};
+use podium_node_health::problem_detector::failing_disk::{self, DiskFailureState};
+use podium_node_health::problem_detector::{NodeProblem, ProbePeers, ProblemDetector};
 use tokio::sync::watch;
 
-use super::{Parts, STATE};
+use super::{NodeContext, STATE};
 
-impl Parts {
+impl NodeContext {
     /// Looks from now on; the receivers have what is found, and the largest packet that passes while that is a finding.
     pub(super) fn start_symptoms(
         &self,
         agent: Agent,
-    ) -> (watch::Receiver<Vec<Finding>>, watch::Receiver<Option<u16>>) {
+    ) -> (watch::Receiver<Vec<NodeProblem>>, watch::Receiver<Option<u16>>) {
         let factor = self.config.timings.factor.max(1);
         let partition = match &self.machine_status.state {
             StateStatus::Mounted { device, .. } => device.clone(),
             // No node is started then.
             _ => String::new(),
         };
-        let symptoms = Symptoms {
+        let symptoms = ProblemDetector {
             factor,
-            neighbours: Neighbours::new(
+            neighbours: ProbePeers::new(
                 self.name.clone(),
                 self.config.cluster.token.as_bytes(),
                 self.directory.clone(),
@@ -41,7 +41,7 @@ impl Parts {
         };
         // From the first report on: a machine that seemed well for a moment could be given a seat in it.
         let now = Instant::now();
-        let noted = Suspicion::open(failing_disk::NOTE.into(), now).see(None, now);
+        let noted = DiskFailureState::open(failing_disk::NOTE.into(), now).see(None, now);
         let (found, findings) = watch::channel(Vec::from_iter(noted));
         let limit = symptoms.neighbours.limit();
         self.step_back_when_failing(findings.clone());

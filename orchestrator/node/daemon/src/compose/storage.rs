@@ -6,13 +6,13 @@ use podium_agent::{Agent, BuiltInDrivers, VolumeDriver};
 use podium_disks::{Disks, Layout};
 use podium_init::config::{MachineConfig, Storage};
 use podium_node_storage::{
-    Absence, FOLDER, Keeper, LocalDriver, NfsDriver, ReplicatedDriver, Replicator,
+    AllotmentReconciler, FOLDER, LocalDriver, NfsDriver, Reachability, ReplicatedDriver, Replicator,
 };
 use podium_replicated_volumes::{Identity, Timings};
 use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, NFS_DRIVER};
 use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 
-use super::Parts;
+use super::NodeContext;
 
 /// The disks of this machine. Touches nothing.
 pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
@@ -26,7 +26,7 @@ pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
     }))
 }
 
-impl Parts {
+impl NodeContext {
     /// Gives the drivers for the agent, and what starts their own work once there is one.
     pub(super) fn disks(&self) -> (BuiltInDrivers, impl FnOnce(&Agent) + Send + use<>) {
         let disks = Arc::clone(&self.disks);
@@ -41,7 +41,7 @@ impl Parts {
             (NFS_DRIVER.into(), Arc::clone(&nfs) as Arc<dyn VolumeDriver>),
             (REPLICATED_DRIVER.into(), replicated as Arc<dyn VolumeDriver>),
         ]);
-        let keeper = Arc::new(Keeper {
+        let keeper = Arc::new(AllotmentReconciler {
             node: self.name.clone(),
             state: Arc::clone(&self.state),
             client: Arc::clone(&self.client),
@@ -65,7 +65,7 @@ impl Parts {
             address,
             timings: Timings::default().scaled(self.config.timings.factor.max(1)),
             state: Arc::clone(&self.state),
-            absence: Arc::new(Absence::new(
+            absence: Arc::new(Reachability::new(
                 Arc::clone(&self.state),
                 Arc::clone(&client),
                 directory,

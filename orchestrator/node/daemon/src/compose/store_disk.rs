@@ -4,28 +4,28 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use podium_init::protocol::StateStatus;
-use podium_node_health::problem_detector::Finding;
-use podium_node_health::problem_detector::failing_disk::{self, Suspicion};
+use podium_node_health::problem_detector::NodeProblem;
+use podium_node_health::problem_detector::failing_disk::{self, DiskFailureState};
 use podium_store::StoreHandle as _;
 use podium_types::StoreKey;
-use podium_upgrade::Os;
-use podium_uplink::worker::Remote;
+use podium_upgrade::OsUpgrader;
+use podium_uplink::worker::RemoteClient;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::membership::any_voter;
-use super::{Parts, hand_over};
-use crate::store_key_rotation::Rotator;
+use super::{NodeContext, hand_over};
+use crate::store_key_rotation::StoreKeyRotator;
 
 /// For telling another voter: long enough for them to elect a leader first.
 const TELLING: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
 
-impl Parts {
+impl NodeContext {
     /// Looks after the store's key from now on, if there is a store here; the receiver has what the Machine says of it.
-    pub(super) fn start_rotator(&self, os: &Os) -> watch::Receiver<Option<StoreKey>> {
+    pub(super) fn start_rotator(&self, os: &OsUpgrader) -> watch::Receiver<Option<StoreKey>> {
         let Some(voter) = &self.voter else { return watch::channel(None).1 };
-        let rotator = Rotator {
+        let rotator = StoreKeyRotator {
             name: self.name.clone(),
             store: Arc::clone(&voter.store),
             shelf: os.shelf(),
@@ -41,10 +41,10 @@ impl Parts {
 
     /// A member whose disk is dying may be unable to write that down, and while it leads so may all others. So it lets another lead
     /// unasked, and says it through them; also as its last words, when the disk has stopped its store.
-    pub(super) fn step_back_when_failing(&self, mut findings: watch::Receiver<Vec<Finding>>) {
+    pub(super) fn step_back_when_failing(&self, mut findings: watch::Receiver<Vec<NodeProblem>>) {
         let Some(voter) = &self.voter else { return };
-        let others = Arc::new(Others {
-            client: Remote::new(Arc::new(any_voter(&self.cluster))),
+        let others = Arc::new(OtherVoters {
+            client: RemoteClient::new(Arc::new(any_voter(&self.cluster))),
             name: self.name.clone(),
             patience: TELLING.saturating_mul(self.config.timings.factor.max(1)),
         });
@@ -56,7 +56,8 @@ impl Parts {
             Box::pin(async move {
                 let Some(finding) = finding.as_deref().map(failing_disk::of_error) else { return };
                 let now = Instant::now();
-                Suspicion::open(failing_disk::NOTE.into(), now).see(Some(finding.clone()), now);
+                DiskFailureState::open(failing_disk::NOTE.into(), now)
+                    .see(Some(finding.clone()), now);
                 if !is_alone {
                     others.tell(&finding).await;
                 }
@@ -68,7 +69,7 @@ impl Parts {
             // What an earlier program has noted is there from the start.
             findings.mark_changed();
             while findings.changed().await.is_ok() {
-                let is_it = |it: &&Finding| it.condition == failing_disk::CONDITION;
+                let is_it = |it: &&NodeProblem| it.condition == failing_disk::CONDITION;
                 let finding = findings.borrow().iter().find(is_it).cloned();
                 let begins = !std::mem::replace(&mut was_failing, finding.is_some());
                 if let Some(finding) = finding.filter(|_| begins) {
@@ -81,15 +82,15 @@ impl Parts {
 }
 
 /// The other voters.
-struct Others {
-    client: Remote,
+struct OtherVoters {
+    client: RemoteClient,
     /// Of this machine.
     name: String,
     patience: Duration,
 }
 
-impl Others {
-    async fn tell(&self, finding: &Finding) {
+impl OtherVoters {
+    async fn tell(&self, finding: &NodeProblem) {
         let told = async {
             while failing_disk::tell(&self.client, &self.name, finding).await.is_err() {
                 sleep(RETRY).await;

@@ -4,38 +4,42 @@ use std::path::Path;
 use std::sync::Arc;
 
 use podium_agent::Agent;
-use podium_exporter::{Folders, Shipper, Tallies};
-use podium_init::recorder;
+use podium_exporter::{Exporter, LogDirs, StatsByReceiver};
+use podium_init::flight_recorder;
 use podium_node_common::quarantine;
-use podium_node_telemetry::export::{self, Known};
-use podium_node_telemetry::metrics::Pages;
-use podium_uplink::withdrawal::Progress;
+use podium_node_telemetry::export::{self, ClusterView};
+use podium_node_telemetry::metrics::MetricsEndpoints;
+use podium_uplink::endpoint_draining::DrainProgress;
 
-use super::{Parts, STATE};
+use super::{NodeContext, STATE};
 
-impl Parts {
+impl NodeContext {
     /// Sends logs whenever somebody wants them; gives the pages.
-    pub(super) fn start_telemetry(&self, agent: Agent, progress: Arc<Progress>) -> Arc<Pages> {
+    pub(super) fn start_telemetry(
+        &self,
+        agent: Agent,
+        progress: Arc<DrainProgress>,
+    ) -> Arc<MetricsEndpoints> {
         let config = agent.config();
-        let shipper = Arc::new(Shipper {
+        let shipper = Arc::new(Exporter {
             node: self.name.clone(),
-            folders: Folders {
+            folders: LogDirs {
                 pods: config.log_dir.clone(),
                 deleted_pods: config.kept_log_dir(),
-                recorder: recorder::FOLDER.into(),
+                recorder: flight_recorder::FOLDER.into(),
                 bookmarks: Path::new(STATE).join("bookmarks"),
             },
             own_authorities: self.config.machine.certificates.clone().unwrap_or_default(),
-            cluster: Arc::new(Known(Arc::clone(&self.state))),
+            cluster: Arc::new(ClusterView(Arc::clone(&self.state))),
             spans: Arc::clone(&self.spans),
-            tallies: Tallies::default(),
+            tallies: StatsByReceiver::default(),
         });
-        tokio::spawn(export::run(Arc::clone(&shipper), Known(Arc::clone(&self.state))));
+        tokio::spawn(export::run(Arc::clone(&shipper), ClusterView(Arc::clone(&self.state))));
         let (state, client) = (Arc::clone(&self.state), Arc::clone(&self.client));
         tokio::spawn(quarantine::report(self.name.clone(), state, client, Arc::clone(&self.clock)));
         let census = Box::new(move || agent.census());
         let programmed = Box::new(move || progress.own());
-        Arc::new(Pages {
+        Arc::new(MetricsEndpoints {
             census,
             dns: Arc::clone(&self.dns),
             shipper,

@@ -5,36 +5,40 @@ use std::path::Path;
 use std::sync::Arc;
 
 use podium_images::Images;
-use podium_node_health::self_check::{self, ApiDoor};
-use podium_upgrade::Os;
+use podium_node_health::self_check::{self, ApiProbe};
+use podium_upgrade::OsUpgrader;
 use podium_upgrade::channel::Channel;
-use podium_uplink::withdrawal::Progress;
+use podium_uplink::endpoint_draining::DrainProgress;
 use tokio::sync::watch;
 
-use super::{API_PORT, Parts, STATE};
+use super::{API_PORT, NodeContext, STATE};
 
-impl Parts {
+impl NodeContext {
     /// What tells whether this node serves.
     pub(super) fn to_look_at(
         &self,
-        progress: &Arc<Progress>,
+        progress: &Arc<DrainProgress>,
         overlay: watch::Receiver<bool>,
-    ) -> self_check::Parts {
+    ) -> self_check::HealthSources {
         let addresses = self.machine.addresses.clone();
-        self_check::Parts {
+        self_check::HealthSources {
             name: self.name.clone(),
             state: Arc::clone(&self.state),
             mirror: self.mirror.clone(),
             client: Arc::clone(&self.client),
             progress: Arc::clone(progress),
             overlay,
-            api: ApiDoor::new(self.published.clone(), addresses, API_PORT),
+            api: ApiProbe::new(self.published.clone(), addresses, API_PORT),
             names: SocketAddr::from((self.ranges.dns, 53)),
         }
     }
 
     /// Follows the order for the version that this machine should have; on a voter also the channel of new ones.
-    pub(super) fn start_os(&self, images: Images, registered: watch::Receiver<bool>) -> Arc<Os> {
+    pub(super) fn start_os(
+        &self,
+        images: Images,
+        registered: watch::Receiver<bool>,
+    ) -> Arc<OsUpgrader> {
         let keys = self.config.cluster.upgrade_keys.clone();
         if let Some(voter) = &self.voter {
             let channel = Channel {
@@ -45,7 +49,7 @@ impl Parts {
             };
             tokio::spawn(channel.run());
         }
-        let os = Os::new(podium_upgrade::Parts {
+        let os = OsUpgrader::new(podium_upgrade::UpgradeContext {
             sources: podium_upgrade::Sources {
                 name: self.name.clone(),
                 state: Arc::clone(&self.state),

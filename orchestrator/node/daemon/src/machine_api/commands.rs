@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use podium_api::machines::Order;
-use podium_init::protocol::{Client, Request, ShutdownKind, Wipe};
+use podium_api::machines::MachineCommand;
+use podium_init::protocol::{Client, Request, ShutdownKind, WipeScope};
 use podium_node_common::atomic_file;
 use podium_node_common::init_client::{self, ask};
 use serde_json::{Value, json};
@@ -19,19 +19,21 @@ const FORGET_IMAGES: &str = "/var/lib/podium/machine/forget-images";
 const GRACE: Duration = Duration::from_secs(90);
 
 /// The answer is what the API gives.
-pub(super) async fn carry_out(order: Order) -> anyhow::Result<Value> {
+pub(super) async fn carry_out(order: MachineCommand) -> anyhow::Result<Value> {
     let request = match order {
-        Order::ShowConfig => return show().await,
-        Order::TryConfig { text, seconds, dry_run } => {
+        MachineCommand::ShowConfig => return show().await,
+        MachineCommand::TryConfig { text, seconds, dry_run } => {
             let limit = Duration::from_secs(seconds.into());
             return Ok(json!(ask(move |init| init.configure(text, limit, dry_run)).await?));
         }
-        Order::ShowImages | Order::UnloadImage { .. } => bail!("PID 1 knows no images"),
-        Order::ShowDrops => bail!("PID 1 knows no filter"),
-        Order::KeepConfig { digest } => Request::KeepConfig { digest },
-        Order::Reset { what } => match what.as_str() {
-            "state" => Request::Reset(Wipe::State),
-            "all" => Request::Reset(Wipe::All),
+        MachineCommand::ShowImages | MachineCommand::UnloadImage { .. } => {
+            bail!("PID 1 knows no images")
+        }
+        MachineCommand::ShowDrops => bail!("PID 1 knows no filter"),
+        MachineCommand::KeepConfig { digest } => Request::KeepConfig { digest },
+        MachineCommand::Reset { what } => match what.as_str() {
+            "state" => Request::Reset(WipeScope::State),
+            "all" => Request::Reset(WipeScope::All),
             "images" => {
                 let boot = ask(Client::status).await?.boot_id;
                 atomic_file::replace(Path::new(FORGET_IMAGES), boot.as_bytes())

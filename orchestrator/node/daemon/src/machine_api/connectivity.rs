@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, join_all};
 use podium_init::config::{MachineConfig, Mirror, Proxy};
 use podium_init::protocol::NetworkStatus;
 use podium_node_common::http_client;
-use podium_tls::Trust;
+use podium_tls::TrustStore;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
 
@@ -76,8 +76,8 @@ async fn proxy(proxy: &Proxy) -> anyhow::Result<()> {
 /// Any answer will do: most want to know who asks.
 async fn registry(mirror: &Mirror, certificates: Option<&str>) -> anyhow::Result<()> {
     let trust = match &mirror.ca_pem {
-        _ if mirror.insecure_skip_verify => Trust::skip_verify(),
-        Some(ca) => Trust::only(ca)?,
+        _ if mirror.insecure_skip_verify => TrustStore::skip_verify(),
+        Some(ca) => TrustStore::only(ca)?,
         None => http_client::trust(certificates),
     };
     http_client::client(trust)?

@@ -2,7 +2,7 @@
 
 use podium_api::Status;
 use podium_api::machines::{ImageArchive, ImageBody, LoadedImage};
-use podium_images::{ContainerImage, Images, LoadError, Offer, Platform, Reference};
+use podium_images::{ArchiveUpload, ContainerImage, Images, LoadError, Platform, Reference};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
@@ -12,7 +12,7 @@ pub(super) async fn load(
     body: ImageBody,
 ) -> Result<Vec<LoadedImage>, Status> {
     let name = archive.name.as_deref().map(parse).transpose()?;
-    let offer = Offer { bytes: archive.bytes, name, platform: Platform::host() };
+    let offer = ArchiveUpload { bytes: archive.bytes, name, platform: Platform::host() };
     let loaded = images.load(offer, body).await.map_err(|error| match error {
         LoadError::Disk(error) => Status::internal(format!("{:#}", anyhow::Error::from(error))),
         // It may quote the archive, and has to fit a frame.

@@ -11,16 +11,16 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use jiff::Timestamp;
 use podium_api::machines::{
-    BootLog, ImageArchive, ImageBody, LoadedImage, MachineStreams, MetricsPage, Order,
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams, MetricsEndpoint,
 };
 use podium_api::streams::Connection;
 use podium_api::{Status, audit};
 use podium_images::Images;
+use podium_init::flight_recorder::kmsg::Line;
+use podium_init::flight_recorder::{self, COPIES, RecordedBoot};
 use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
-use podium_init::recorder::kmsg::Line;
-use podium_init::recorder::{self, Boot, COPIES};
 use podium_node_telemetry::crash_log::KernelLog;
-use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use podium_types::{OsImage, OsRefusal};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
@@ -35,14 +35,15 @@ pub(crate) type TakeImage =
     dyn Fn(OsImage, u64, ImageBody) -> BoxFuture<'static, Result<(), Vec<OsRefusal>>> + Send + Sync;
 
 /// Says what the machine and its pods use.
-pub(crate) type Measure = dyn Fn(Depth) -> BoxFuture<'static, io::Result<Summary>> + Send + Sync;
+pub(crate) type StatsFn =
+    dyn Fn(StatsDetail) -> BoxFuture<'static, io::Result<Summary>> + Send + Sync;
 
 /// Writes one of its pages for Prometheus.
 pub(crate) type Metrics =
-    dyn Fn(MetricsPage) -> BoxFuture<'static, io::Result<String>> + Send + Sync;
+    dyn Fn(MetricsEndpoint) -> BoxFuture<'static, io::Result<String>> + Send + Sync;
 
 /// Begins a session about a backup.
-pub(crate) type Hold = dyn Fn() -> Connection + Send + Sync;
+pub(crate) type BackupSessionFn = dyn Fn() -> Connection + Send + Sync;
 
 /// This machine.
 pub(crate) struct ThisMachine {
@@ -55,11 +56,11 @@ pub(crate) struct ThisMachine {
     /// The images of its containers.
     pub(crate) images: Images,
     /// Who measures it.
-    pub(crate) measure: Box<Measure>,
+    pub(crate) measure: Box<StatsFn>,
     /// Who has its metrics.
     pub(crate) metrics: Box<Metrics>,
     /// Its part in backups.
-    pub(crate) hold: Box<Hold>,
+    pub(crate) hold: Box<BackupSessionFn>,
 }
 
 impl MachineStreams for ThisMachine {
@@ -71,7 +72,7 @@ impl MachineStreams for ThisMachine {
         Box::pin(async move {
             let (own, of) = (machine == self.name, machine.to_owned());
             let recorder = self.recorder.clone();
-            let read = spawn_blocking(move || Page::read(&recorder, own, &of, options));
+            let read = spawn_blocking(move || LogPage::read(&recorder, own, &of, options));
             let page = read.await.map_err(Status::internal)?.map_err(Status::bad_request)?;
             let text = stream::once(ready(Ok(Bytes::from(page.text))));
             if !(own && options.follow && options.boot == 0) {
@@ -97,14 +98,18 @@ impl MachineStreams for ThisMachine {
         })
     }
 
-    fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+    fn order<'a>(
+        &'a self,
+        _: &'a str,
+        order: MachineCommand,
+    ) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move {
             match order {
-                Order::ShowDrops => {
+                MachineCommand::ShowDrops => {
                     podium_node_network::network_policy_enforcement::drops::show().await
                 }
-                Order::ShowImages => image_import::show(self.images.clone()).await,
-                Order::UnloadImage { name } => {
+                MachineCommand::ShowImages => image_import::show(self.images.clone()).await,
+                MachineCommand::UnloadImage { name } => {
                     image_import::unload(self.images.clone(), &name).await
                 }
                 order => commands::carry_out(order)
@@ -118,7 +123,11 @@ impl MachineStreams for ThisMachine {
         Box::pin(ready(Ok((self.hold)())))
     }
 
-    fn usage<'a>(&'a self, _: &'a str, depth: Depth) -> BoxFuture<'a, Result<Summary, Status>> {
+    fn usage<'a>(
+        &'a self,
+        _: &'a str,
+        depth: StatsDetail,
+    ) -> BoxFuture<'a, Result<Summary, Status>> {
         Box::pin(async move { (self.measure)(depth).await.map_err(Status::internal) })
     }
 
@@ -134,7 +143,7 @@ impl MachineStreams for ThisMachine {
     fn metrics<'a>(
         &'a self,
         _: &'a str,
-        page: MetricsPage,
+        page: MetricsEndpoint,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
         Box::pin(async move {
             let text = (self.metrics)(page).await.map_err(Status::internal)?;
@@ -158,17 +167,17 @@ impl MachineStreams for ThisMachine {
 
 /// What is shown of a boot at once.
 #[derive(Debug)]
-struct Page {
+struct LogPage {
     text: String,
     /// When its last line was said.
     until: Option<Duration>,
 }
 
-impl Page {
+impl LogPage {
     fn read(recorder: &Path, own: bool, machine: &str, options: BootLog) -> Result<Self, String> {
         let boots = match own {
-            true => recorder::boots(recorder),
-            false => recorder::boots(&recorder.join(COPIES).join(machine)),
+            true => flight_recorder::boots(recorder),
+            false => flight_recorder::boots(&recorder.join(COPIES).join(machine)),
         };
         let back = usize::try_from(i64::from(options.boot).saturating_neg()).map_err(|_| {
             "the last boot is 0, the one before it -1, and so on; there are none to come".to_owned()
@@ -184,7 +193,7 @@ impl Page {
         Ok(Self::new(boot, end, options.tail_lines))
     }
 
-    fn new(boot: &Boot, end: Option<String>, tail_lines: Option<u64>) -> Self {
+    fn new(boot: &RecordedBoot, end: Option<String>, tail_lines: Option<u64>) -> Self {
         let lines = boot.lines();
         let shown =
             tail_lines.map_or(usize::MAX, |lines| usize::try_from(lines).unwrap_or(usize::MAX));

@@ -19,12 +19,12 @@ pub(super) struct Service {
     known_by: (&'static str, &'static str),
     path: &'static str,
     /// By which it knows that no browser was tricked into asking.
-    proof: Proof,
+    proof: AuthMethod,
     is_base64: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Proof {
+enum AuthMethod {
     None,
     Header(&'static str, &'static str),
     /// Amazon's IMDSv2.
@@ -34,36 +34,36 @@ enum Proof {
 const fn plain(
     known_by: (&'static str, &'static str),
     path: &'static str,
-    proof: Proof,
+    proof: AuthMethod,
 ) -> Service {
     Service { known_by, path, proof, is_base64: false }
 }
 
 const SERVICES: [Service; 8] = [
-    plain(("sys_vendor", "Amazon EC2"), "/latest/user-data", Proof::Token),
+    plain(("sys_vendor", "Amazon EC2"), "/latest/user-data", AuthMethod::Token),
     // Its older machines, on Xen: `4.11.amazon`.
-    plain(("product_version", ".amazon"), "/latest/user-data", Proof::Token),
+    plain(("product_version", ".amazon"), "/latest/user-data", AuthMethod::Token),
     plain(
         ("product_name", "Google Compute Engine"),
         "/computeMetadata/v1/instance/attributes/user-data",
-        Proof::Header("Metadata-Flavor", "Google"),
+        AuthMethod::Header("Metadata-Flavor", "Google"),
     ),
     Service {
         // Azure; Hyper-V elsewhere has another.
         known_by: ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
         path: "/metadata/instance/compute/userData?api-version=2021-01-01&format=text",
-        proof: Proof::Header("Metadata", "true"),
+        proof: AuthMethod::Header("Metadata", "true"),
         is_base64: true,
     },
     Service {
         known_by: ("chassis_asset_tag", "OracleCloud.com"),
         path: "/opc/v2/instance/metadata/user_data",
-        proof: Proof::Header("Authorization", "Bearer Oracle"),
+        proof: AuthMethod::Header("Authorization", "Bearer Oracle"),
         is_base64: true,
     },
-    plain(("product_name", "OpenStack"), "/openstack/latest/user_data", Proof::None),
-    plain(("sys_vendor", "Hetzner"), "/hetzner/v1/userdata", Proof::None),
-    plain(("sys_vendor", "DigitalOcean"), "/metadata/v1/user-data", Proof::None),
+    plain(("product_name", "OpenStack"), "/openstack/latest/user_data", AuthMethod::None),
+    plain(("sys_vendor", "Hetzner"), "/hetzner/v1/userdata", AuthMethod::None),
+    plain(("sys_vendor", "DigitalOcean"), "/metadata/v1/user-data", AuthMethod::None),
 ];
 
 /// That of the cloud which this machine is in.
@@ -80,9 +80,9 @@ impl Service {
     ) -> anyhow::Result<Option<String>> {
         let request = client.get(format!("{address}{}", self.path));
         let request = match self.proof {
-            Proof::None => request,
-            Proof::Header(name, value) => request.header(name, value),
-            Proof::Token => {
+            AuthMethod::None => request,
+            AuthMethod::Header(name, value) => request.header(name, value),
+            AuthMethod::Token => {
                 let asked = client.put(format!("{address}/latest/api/token"));
                 let asked = asked.header("X-aws-ec2-metadata-token-ttl-seconds", "60");
                 let token =

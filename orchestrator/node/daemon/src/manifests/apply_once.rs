@@ -6,19 +6,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use podium_store::{
-    Guard, Operation, Outcome, Revision, Standing, Status, StoreError, StoreHandle, Transaction,
+    Guard, LeaderState, Operation, Outcome, Revision, Status, StoreError, StoreHandle, Transaction,
     View, Watch,
 };
 
 /// See the module.
-pub(super) struct Once {
+pub(super) struct CreateOnceStore {
     store: Arc<dyn StoreHandle>,
     key: Arc<str>,
     /// What a pipeline writes after the object itself (a quota's count) is as always.
     made: AtomicBool,
 }
 
-impl Once {
+impl CreateOnceStore {
     pub(super) fn new(store: Arc<dyn StoreHandle>, key: Arc<str>) -> Self {
         Self { store, key, made: AtomicBool::new(false) }
     }
@@ -39,7 +39,7 @@ impl Once {
     }
 }
 
-impl StoreHandle for Once {
+impl StoreHandle for CreateOnceStore {
     fn transact(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         let transaction = self.with_key(transaction);
         self.store.transact(transaction).inspect(|outcome| self.note(outcome)).boxed()
@@ -79,11 +79,11 @@ impl StoreHandle for Once {
         self.store.status()
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> LeaderState {
         self.store.standing()
     }
 
-    fn standing_other_than(&self, seen: Standing) -> BoxFuture<'static, Standing> {
+    fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState> {
         self.store.standing_other_than(seen)
     }
 }

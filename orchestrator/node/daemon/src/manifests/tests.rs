@@ -1,9 +1,9 @@
 //! Leaders that follow each other over one store.
 
 use podium_api::bootstrap;
-use podium_api::client::Voter;
+use podium_api::client::LocalClient;
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::pipeline::{Config, DeleteOptions};
-use podium_api::seams::{SystemClock, SystemIds};
 use podium_store::{EphemeralStore, Revision, StoreHandle as _};
 use podium_types::kind::resources;
 
@@ -36,15 +36,15 @@ fn manifests(text: &str) -> Manifests {
 }
 
 /// A leader with a config of its own, on the cluster's store.
-fn leader(store: &EphemeralStore, text: &str) -> Maker {
+fn leader(store: &EphemeralStore, text: &str) -> ManifestInstaller {
     let pipeline = Pipeline::new(
         Arc::new(store.clone()),
         Arc::new(SystemClock::default()),
         Arc::new(SystemIds),
         Config::default(),
     );
-    let client = Arc::new(Voter::new(pipeline.clone(), "n1"));
-    Maker { manifests: manifests(text), pipeline, client }
+    let client = Arc::new(LocalClient::new(pipeline.clone(), "n1"));
+    ManifestInstaller { manifests: manifests(text), pipeline, client }
 }
 
 fn settings() -> ObjectKey {
@@ -55,14 +55,14 @@ fn service() -> ObjectKey {
     ObjectKey::new(resources::SERVICES, "default", "web")
 }
 
-async fn formed(store: &EphemeralStore) -> Maker {
+async fn formed(store: &EphemeralStore) -> ManifestInstaller {
     let first = leader(store, APPLICATION);
     bootstrap::ensure(&first.pipeline, &[[10, 0, 0, 1].into()], 6443).await.expect("a cluster");
     first
 }
 
 /// How many are left after so many rounds.
-async fn rounds(leader: &Maker, count: u32) -> usize {
+async fn rounds(leader: &ManifestInstaller, count: u32) -> usize {
     let mut left = 0;
     for attempt in 0..count {
         left = leader.round_of(MARK, attempt).await.expect("a round");

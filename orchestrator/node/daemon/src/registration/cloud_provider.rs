@@ -1,6 +1,6 @@
 //! What a node tells a cloud's controller-manager, and leaves to it; as kubelet does with `--cloud-provider=external`.
 //!
-//! The Node is made with a taint and without a `providerID` ([`podium_api::client::Enrolment::node_spec`]). The cloud writes that,
+//! The Node is made with a taint and without a `providerID` ([`podium_api::client::JoinRequest::node_spec`]). The cloud writes that,
 //! its labels and the addresses, and takes the taint away.
 
 use std::net::IpAddr;
@@ -38,7 +38,7 @@ pub(super) fn keep(present: &Value, status: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use podium_api::client::Enrolment;
+    use podium_api::client::JoinRequest;
 
     use super::*;
 
@@ -51,7 +51,7 @@ mod tests {
             status
         };
         let mut node =
-            json!({"spec": Enrolment::node_spec("n1", true), "status": {"addresses": [{}]}});
+            json!({"spec": JoinRequest::node_spec("n1", true), "status": {"addresses": [{}]}});
         let addresses = [IpAddr::from([10, 0, 0, 5])];
         assert!(provide(&mut node, &addresses) && !provide(&mut node, &addresses));
         assert_eq!(

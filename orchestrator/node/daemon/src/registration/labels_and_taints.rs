@@ -12,12 +12,12 @@ const OWN: &str = "podium.dev/own-labels";
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Marks {
+pub(crate) struct LabelsAndTaints {
     labels: BTreeMap<String, String>,
     taints: Vec<Taint>,
 }
 
-impl Marks {
+impl LabelsAndTaints {
     /// Of this machine.
     pub(crate) fn of(machine: &Machine) -> Self {
         let hardware = hardware::labels().into_iter().map(|name| (name, "true".to_owned()));
@@ -56,9 +56,9 @@ mod tests {
             json!({"metadata": {"labels": {"theirs": "x"}}, "spec": {"taints": [theirs]}});
         let labels = |name: &str| [(name.to_owned(), "1".to_owned())].into();
         let taint = Taint { key: "db".into(), value: "1".into(), effect: "NoSchedule".into() };
-        let first = Marks { labels: labels("rack"), taints: vec![taint] };
+        let first = LabelsAndTaints { labels: labels("rack"), taints: vec![taint] };
         assert!(first.put_on(&mut node) && !first.put_on(&mut node));
-        assert!(Marks { labels: labels("room"), taints: Vec::new() }.put_on(&mut node));
+        assert!(LabelsAndTaints { labels: labels("room"), taints: Vec::new() }.put_on(&mut node));
         assert_eq!(node["metadata"]["labels"], json!({"theirs": "x", "room": "1"}));
         let own = json!({"key": "db", "value": "1", "effect": "NoSchedule"});
         assert_eq!(node["spec"]["taints"], json!([theirs, own]));

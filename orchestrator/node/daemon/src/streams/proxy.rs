@@ -7,7 +7,7 @@ use podium_api::Status;
 use podium_api::streams::{Connection, ExecRequest, ExecSession, LogOptions, PodStreams};
 use podium_node_common::peer_session;
 use podium_peer::{Peers, Protocol};
-use podium_uplink::directory::Directory;
+use podium_uplink::machine_directory::MachineDirectory;
 use serde_json::Value;
 use std::sync::Arc;
 use tokio::net::TcpStream;
@@ -25,7 +25,7 @@ pub(crate) struct PodStreamProxy {
     /// The way to the others.
     pub(crate) peers: Arc<Peers>,
     /// Their keys.
-    pub(crate) directory: watch::Receiver<Directory>,
+    pub(crate) directory: watch::Receiver<MachineDirectory>,
 }
 
 impl PodStreamProxy {

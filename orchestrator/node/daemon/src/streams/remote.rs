@@ -3,12 +3,14 @@
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageArchive, ImageBody, LoadedImage, MetricsPage, Order};
+use podium_api::machines::{
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MetricsEndpoint,
+};
 use podium_api::streams::{
     Connection, ExecExit, ExecRequest, ExecSession, LogOptions, LogOutput, TerminalSize,
 };
 use podium_peer::frame::{self, FrameError};
-use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use podium_types::{OsImage, object};
 use podium_uplink::worker::Session;
 use serde::de::DeserializeOwned;
@@ -19,7 +21,8 @@ use tokio::io::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::wire::{
-    Answer, Ask, BACKPRESSURE_LIMIT, Down, End, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, Up,
+    BACKPRESSURE_LIMIT, ClientFrame, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, ServerFrame,
+    StreamExit, StreamRequest, StreamResponse,
 };
 
 /// A machine's report is a few KiB.
@@ -37,11 +40,11 @@ pub(crate) async fn logs(
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
     let Some(output) = options.output else {
         return Ok(parts(
-            open(session, Ask::Logs { pod: name(pod), options: options.into() }).await?,
+            open(session, StreamRequest::Logs { pod: name(pod), options: options.into() }).await?,
         ));
     };
     let errors = output == LogOutput::Stderr;
-    let ask = Ask::LogsOf { pod: name(pod), options: options.into(), errors };
+    let ask = StreamRequest::LogsOf { pod: name(pod), options: options.into(), errors };
     Ok(parts(open_newer(session, ask).await?))
 }
 
@@ -51,7 +54,7 @@ pub(crate) async fn machine_log(
     machine: &str,
     options: BootLog,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
-    let ask = Ask::MachineLog { machine: machine.to_owned(), options };
+    let ask = StreamRequest::MachineLog { machine: machine.to_owned(), options };
     Ok(parts(open_newer(session, ask).await?))
 }
 
@@ -60,21 +63,26 @@ pub(crate) async fn machine_audit(
     session: impl Session,
     machine: &str,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
-    Ok(parts(open_newer(session, Ask::MachineAudit { machine: machine.to_owned() }).await?))
+    Ok(parts(
+        open_newer(session, StreamRequest::MachineAudit { machine: machine.to_owned() }).await?,
+    ))
 }
 
 /// A page of the machine behind `session` for Prometheus. It is passed on as it comes.
 pub(crate) async fn machine_metrics(
     session: impl Session,
     machine: &str,
-    page: MetricsPage,
+    page: MetricsEndpoint,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
-    Ok(parts(open_newer(session, Ask::MachineMetrics { machine: machine.to_owned(), page }).await?))
+    Ok(parts(
+        open_newer(session, StreamRequest::MachineMetrics { machine: machine.to_owned(), page })
+            .await?,
+    ))
 }
 
 /// How the machine behind `session` is.
 pub(crate) async fn machine_report(session: impl Session, machine: &str) -> Result<Value, Status> {
-    let ask = Ask::MachineReport { machine: machine.to_owned() };
+    let ask = StreamRequest::MachineReport { machine: machine.to_owned() };
     document(session, ask, REPORT_PARTS_MAX).await
 }
 
@@ -82,25 +90,33 @@ pub(crate) async fn machine_report(session: impl Session, machine: &str) -> Resu
 pub(crate) async fn machine_order(
     session: impl Session,
     machine: &str,
-    order: Order,
+    order: MachineCommand,
 ) -> Result<Value, Status> {
-    document(session, Ask::MachineOrder { machine: machine.to_owned(), order }, USAGE_PARTS_MAX)
-        .await
+    document(
+        session,
+        StreamRequest::MachineOrder { machine: machine.to_owned(), order },
+        USAGE_PARTS_MAX,
+    )
+    .await
 }
 
 /// What the machine behind `session` and its pods use.
 pub(crate) async fn machine_usage(
     session: impl Session,
     machine: &str,
-    depth: Depth,
+    depth: StatsDetail,
 ) -> Result<Summary, Status> {
-    document(session, Ask::MachineUsage { machine: machine.to_owned(), depth }, USAGE_PARTS_MAX)
-        .await
+    document(
+        session,
+        StreamRequest::MachineUsage { machine: machine.to_owned(), depth },
+        USAGE_PARTS_MAX,
+    )
+    .await
 }
 
 async fn document<T: DeserializeOwned>(
     session: impl Session,
-    ask: Ask,
+    ask: StreamRequest,
     parts_max: usize,
 ) -> Result<T, Status> {
     let text = parts(open_newer(session, ask).await?).take(parts_max);
@@ -120,7 +136,7 @@ pub(crate) async fn machine_image(
     bytes: u64,
     body: ImageBody,
 ) -> Result<(), Status> {
-    let ask = Ask::MachineImage { machine: machine.to_owned(), image, bytes };
+    let ask = StreamRequest::MachineImage { machine: machine.to_owned(), image, bytes };
     hand_over(session, ask, body).await?.accepted()
 }
 
@@ -131,9 +147,9 @@ pub(crate) async fn machine_archive(
     archive: ImageArchive,
     body: ImageBody,
 ) -> Result<Vec<LoadedImage>, Status> {
-    let ask = Ask::MachineArchive { machine: machine.to_owned(), archive };
+    let ask = StreamRequest::MachineArchive { machine: machine.to_owned(), archive };
     match hand_over(session, ask, body).await? {
-        Answer::Loaded(images) => Ok(images),
+        StreamResponse::Loaded(images) => Ok(images),
         other => other.accepted().and(Err(Status::internal("the machine names no images"))),
     }
 }
@@ -141,12 +157,12 @@ pub(crate) async fn machine_archive(
 /// Sends a file if it is wanted, and gives the last answer.
 async fn hand_over(
     mut session: impl Session,
-    ask: Ask,
+    ask: StreamRequest,
     mut body: ImageBody,
-) -> Result<Answer, Status> {
+) -> Result<StreamResponse, Status> {
     frame::say(&mut session, &ask, PATIENCE).await.map_err(newer)?;
     match patient_answer(&mut session).await? {
-        Answer::Open => {}
+        StreamResponse::Open => {}
         answer => return Ok(answer),
     }
     let (mut incoming, mut outgoing) = split(session);
@@ -171,7 +187,7 @@ async fn hand_over(
 }
 
 /// Without a time limit: another image may come first, and a slow disk takes minutes.
-async fn patient_answer(incoming: &mut (impl AsyncRead + Unpin)) -> Result<Answer, Status> {
+async fn patient_answer(incoming: &mut (impl AsyncRead + Unpin)) -> Result<StreamResponse, Status> {
     let answer = frame::read(incoming, FRAME_BYTES).await.map_err(newer)?;
     postcard::from_bytes(&answer).map_err(|error| newer(error.into()))
 }
@@ -183,14 +199,14 @@ fn parts(session: impl Session) -> BoxStream<'static, std::io::Result<Bytes>> {
         // No time limit: a log that is followed may be quiet for days.
         let part = frame::read(&mut session, FRAME_BYTES).await.and_then(decode);
         match part {
-            Ok(Down::Output(bytes) | Down::Errors(bytes)) => {
+            Ok(ServerFrame::Output(bytes) | ServerFrame::Errors(bytes)) => {
                 Some((Ok(Bytes::from(bytes)), Some(session)))
             }
-            Ok(Down::Ended(End::Complete)) => None,
-            Ok(Down::Ended(End::Failed(reason))) => {
+            Ok(ServerFrame::Ended(StreamExit::Complete)) => None,
+            Ok(ServerFrame::Ended(StreamExit::Failed(reason))) => {
                 Some((Err(std::io::Error::other(reason)), None))
             }
-            Ok(Down::Ended(End::Code(_))) => {
+            Ok(ServerFrame::Ended(StreamExit::Code(_))) => {
                 Some((Err(std::io::Error::other("the node answered about a program")), None))
             }
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
@@ -205,7 +221,7 @@ pub(crate) async fn exec(
     pod: &Value,
     request: ExecRequest,
 ) -> Result<ExecSession, Status> {
-    let ask = Ask::Exec { pod: name(pod), program: request.clone().into() };
+    let ask = StreamRequest::Exec { pod: name(pod), program: request.clone().into() };
     Ok(carried(open(session, ask).await?, &request))
 }
 
@@ -215,7 +231,7 @@ pub(crate) async fn attach(
     pod: &Value,
     request: ExecRequest,
 ) -> Result<ExecSession, Status> {
-    let ask = Ask::Attach { pod: name(pod), program: request.clone().into() };
+    let ask = StreamRequest::Attach { pod: name(pod), program: request.clone().into() };
     Ok(carried(open(session, ask).await?, &request))
 }
 
@@ -225,7 +241,8 @@ pub(crate) async fn connect(
     pod: &Value,
     port: u16,
 ) -> Result<Connection, Status> {
-    let (reader, writer) = split(open(session, Ask::Connect { pod: name(pod), port }).await?);
+    let (reader, writer) =
+        split(open(session, StreamRequest::Connect { pod: name(pod), port }).await?);
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
@@ -235,7 +252,8 @@ pub(crate) async fn reach(
     pod: &Value,
     port: u16,
 ) -> Result<Connection, Status> {
-    let (reader, writer) = split(open_newer(session, Ask::Reach { pod: name(pod), port }).await?);
+    let (reader, writer) =
+        split(open_newer(session, StreamRequest::Reach { pod: name(pod), port }).await?);
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
@@ -244,7 +262,7 @@ pub(crate) async fn machine_backups(
     session: impl Session,
     machine: &str,
 ) -> Result<Connection, Status> {
-    let ask = Ask::MachineBackups { machine: machine.to_owned() };
+    let ask = StreamRequest::MachineBackups { machine: machine.to_owned() };
     let (reader, writer) = split(open_newer(session, ask).await?);
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
@@ -257,7 +275,7 @@ fn name(pod: &Value) -> Pod {
     }
 }
 
-async fn open<S: Session>(mut session: S, ask: Ask) -> Result<S, Status> {
+async fn open<S: Session>(mut session: S, ask: StreamRequest) -> Result<S, Status> {
     let answer = asked(&mut session, &ask).await.map_err(|error| {
         Status::service_unavailable(format!("the pod's node does not answer: {error}"))
     })?;
@@ -265,11 +283,14 @@ async fn open<S: Session>(mut session: S, ask: Ask) -> Result<S, Status> {
 }
 
 /// The same for what older versions of Podium do not know.
-async fn open_newer<S: Session>(mut session: S, ask: Ask) -> Result<S, Status> {
+async fn open_newer<S: Session>(mut session: S, ask: StreamRequest) -> Result<S, Status> {
     asked(&mut session, &ask).await.map_err(newer)?.accepted().map(|()| session)
 }
 
-async fn asked(session: &mut impl Session, ask: &Ask) -> Result<Answer, FrameError> {
+async fn asked(
+    session: &mut impl Session,
+    ask: &StreamRequest,
+) -> Result<StreamResponse, FrameError> {
     frame::say(session, ask, PATIENCE).await?;
     frame::hear(session, FRAME_BYTES, PATIENCE).await
 }
@@ -283,12 +304,12 @@ fn newer(error: FrameError) -> Status {
     })
 }
 
-fn decode(bytes: Vec<u8>) -> Result<Down, FrameError> {
+fn decode(bytes: Vec<u8>) -> Result<ServerFrame, FrameError> {
     Ok(postcard::from_bytes(&bytes)?)
 }
 
 /// The ends that the carrying task holds.
-struct Ends {
+struct StreamPipes {
     input: Option<DuplexStream>,
     output: Option<DuplexStream>,
     errors: Option<DuplexStream>,
@@ -304,7 +325,7 @@ fn carried(session: impl Session, request: &ExecRequest) -> ExecSession {
     let (stderr, errors) = pipe(request.stderr && !request.tty);
     let (resize, sizes) = mpsc::unbounded_channel();
     let (exit, exited) = oneshot::channel();
-    tokio::spawn(carry(session, Ends { input, output, errors, sizes, exit }));
+    tokio::spawn(carry(session, StreamPipes { input, output, errors, sizes, exit }));
     ExecSession {
         stdin: stdin.map(|stdin| Box::pin(stdin) as _),
         stdout: stdout.map(|stdout| Box::pin(stdout) as _),
@@ -317,15 +338,15 @@ fn carried(session: impl Session, request: &ExecRequest) -> ExecSession {
     }
 }
 
-async fn carry(session: impl Session, ends: Ends) {
-    let Ends { input, mut output, mut errors, sizes, mut exit } = ends;
+async fn carry(session: impl Session, ends: StreamPipes) {
+    let StreamPipes { input, mut output, mut errors, sizes, mut exit } = ends;
     let (mut incoming, mut outgoing) = split(session);
     let hear = async {
         loop {
             match frame::read(&mut incoming, FRAME_BYTES).await.and_then(decode)? {
-                Down::Output(bytes) => pass(&mut output, &bytes).await,
-                Down::Errors(bytes) => pass(&mut errors, &bytes).await,
-                Down::Ended(end) => return Ok::<End, FrameError>(end),
+                ServerFrame::Output(bytes) => pass(&mut output, &bytes).await,
+                ServerFrame::Errors(bytes) => pass(&mut errors, &bytes).await,
+                ServerFrame::Ended(end) => return Ok::<StreamExit, FrameError>(end),
             }
         }
     };
@@ -363,17 +384,17 @@ async fn say(
     loop {
         let up = tokio::select! {
             size = sizes.recv(), if sized => match size {
-                Some(size) => Up::from(size),
+                Some(size) => ClientFrame::from(size),
                 None => {
                     sized = false;
                     continue;
                 }
             },
             bytes = next(&mut input), if input.is_some() => match bytes {
-                Some(bytes) => Up::Input(bytes),
+                Some(bytes) => ClientFrame::Input(bytes),
                 None => {
                     input = None;
-                    Up::InputEnd
+                    ClientFrame::InputEnd
                 }
             },
             else => return std::future::pending().await,

@@ -17,7 +17,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 use tokio::sync::{mpsc, oneshot};
 
 use super::wire::{
-    Answer, Ask, BACKPRESSURE_LIMIT, Down, End, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, Up,
+    BACKPRESSURE_LIMIT, ClientFrame, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, ServerFrame,
+    StreamExit, StreamRequest, StreamResponse,
 };
 
 /// Parts that wait to be written: a slow client slows the program down, and holds no memory.
@@ -33,61 +34,65 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let opened = match frame::hear(&mut stream, FRAME_BYTES, PATIENCE).await? {
-        Ask::Logs { pod, options } => {
+        StreamRequest::Logs { pod, options } => {
             let log = streams.logs(&object(&pod), options.into()).await;
             return give_log(stream, log).await;
         }
-        Ask::LogsOf { pod, options, errors } => {
+        StreamRequest::LogsOf { pod, options, errors } => {
             let output = if errors { LogOutput::Stderr } else { LogOutput::Stdout };
             let options = LogOptions { output: Some(output), ..options.into() };
             let log = streams.logs(&object(&pod), options).await;
             return give_log(stream, log).await;
         }
-        Ask::Connect { pod, port } => {
+        StreamRequest::Connect { pod, port } => {
             let connection = streams.connect(&object(&pod), port).await;
             return join(stream, connection).await;
         }
-        Ask::Reach { pod, port } => {
+        StreamRequest::Reach { pod, port } => {
             let connection = streams.reach(&object(&pod), port).await;
             return join(stream, connection).await;
         }
-        Ask::MachineLog { machine: name, options } => {
+        StreamRequest::MachineLog { machine: name, options } => {
             let log = machine.log(&name, options).await;
             return give_log(stream, log).await;
         }
-        Ask::MachineAudit { machine: name } => {
+        StreamRequest::MachineAudit { machine: name } => {
             return give_log(stream, machine.audit(&name).await).await;
         }
-        Ask::MachineMetrics { machine: name, page } => {
+        StreamRequest::MachineMetrics { machine: name, page } => {
             return give_log(stream, machine.metrics(&name, page).await).await;
         }
-        Ask::MachineBackups { machine: name } => {
+        StreamRequest::MachineBackups { machine: name } => {
             return join(stream, machine.backups(&name).await).await;
         }
-        Ask::MachineReport { machine: name } => {
+        StreamRequest::MachineReport { machine: name } => {
             return give_log(stream, machine.report(&name).await.map(document)).await;
         }
-        Ask::MachineUsage { machine: name, depth } => {
+        StreamRequest::MachineUsage { machine: name, depth } => {
             return give_log(stream, machine.usage(&name, depth).await.map(document)).await;
         }
-        Ask::MachineOrder { machine: name, order } => {
+        StreamRequest::MachineOrder { machine: name, order } => {
             return give_log(stream, machine.order(&name, order).await.map(document)).await;
         }
-        Ask::MachineImage { machine: name, image, bytes } => {
+        StreamRequest::MachineImage { machine: name, image, bytes } => {
             let take = |body| machine.take_image(&name, image, bytes, body);
-            return take_file(stream, bytes, |body| take(body).map_ok(|()| Answer::Taken)).await;
+            return take_file(stream, bytes, |body| take(body).map_ok(|()| StreamResponse::Taken))
+                .await;
         }
-        Ask::MachineArchive { machine: name, archive } => {
+        StreamRequest::MachineArchive { machine: name, archive } => {
             let bytes = archive.bytes;
-            let load = |body| machine.load_images(&name, archive, body).map_ok(Answer::Loaded);
+            let load =
+                |body| machine.load_images(&name, archive, body).map_ok(StreamResponse::Loaded);
             return take_file(stream, bytes, load).await;
         }
-        Ask::Exec { pod, program } => streams.exec(&object(&pod), program.into()).await,
-        Ask::Attach { pod, program } => streams.attach(&object(&pod), program.into()).await,
+        StreamRequest::Exec { pod, program } => streams.exec(&object(&pod), program.into()).await,
+        StreamRequest::Attach { pod, program } => {
+            streams.attach(&object(&pod), program.into()).await
+        }
     };
     match opened {
         Ok(session) => {
-            frame::say(&mut stream, &Answer::Open, PATIENCE).await?;
+            frame::say(&mut stream, &StreamResponse::Open, PATIENCE).await?;
             converse(stream, session).await
         }
         Err(status) => refuse(&mut stream, status).await,
@@ -100,7 +105,7 @@ fn object(pod: &Pod) -> Value {
 }
 
 async fn refuse<S: AsyncWrite + Unpin>(stream: &mut S, status: Status) -> Result<(), FrameError> {
-    frame::say(stream, &Answer::from(status), PATIENCE).await
+    frame::say(stream, &StreamResponse::from(status), PATIENCE).await
 }
 
 /// The session is the connection from here on.
@@ -112,7 +117,7 @@ where
         Ok(connection) => connection,
         Err(status) => return refuse(&mut stream, status).await,
     };
-    frame::say(&mut stream, &Answer::Open, PATIENCE).await?;
+    frame::say(&mut stream, &StreamResponse::Open, PATIENCE).await?;
     let mut connection = tokio::io::join(connection.reader, connection.writer);
     Ok(tokio::io::copy_bidirectional(&mut stream, &mut connection).await.map(drop)?)
 }
@@ -126,7 +131,7 @@ where
 {
     match log {
         Ok(log) => {
-            frame::say(&mut stream, &Answer::Open, PATIENCE).await?;
+            frame::say(&mut stream, &StreamResponse::Open, PATIENCE).await?;
             send_log(stream, log).await
         }
         Err(status) => refuse(&mut stream, status).await,
@@ -144,16 +149,17 @@ where
             let part = match part {
                 Ok(part) => part,
                 Err(error) => {
-                    let end = Down::Ended(End::Failed(error.to_string()));
+                    let end = ServerFrame::Ended(StreamExit::Failed(error.to_string()));
                     return frame::say(&mut outgoing, &end, BACKPRESSURE_LIMIT).await;
                 }
             };
             for chunk in part.chunks(PART_BYTES) {
-                frame::say(&mut outgoing, &Down::Output(chunk.to_vec()), BACKPRESSURE_LIMIT)
+                frame::say(&mut outgoing, &ServerFrame::Output(chunk.to_vec()), BACKPRESSURE_LIMIT)
                     .await?;
             }
         }
-        frame::say(&mut outgoing, &Down::Ended(End::Complete), BACKPRESSURE_LIMIT).await
+        frame::say(&mut outgoing, &ServerFrame::Ended(StreamExit::Complete), BACKPRESSURE_LIMIT)
+            .await
     };
     tokio::select! {
         sent = send => sent,
@@ -175,7 +181,7 @@ async fn take_file<S, F>(
     take: impl FnOnce(ImageBody) -> F,
 ) -> Result<(), FrameError>
 where
-    F: Future<Output = Result<Answer, Status>>,
+    F: Future<Output = Result<StreamResponse, Status>>,
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (mut incoming, mut outgoing) = split(session);
@@ -189,14 +195,14 @@ where
     });
     let pass_on = async {
         if wanted.await.is_ok() {
-            let asked = frame::say(&mut outgoing, &Answer::Open, PATIENCE).await;
+            let asked = frame::say(&mut outgoing, &StreamResponse::Open, PATIENCE).await;
             // Of a broken session nothing comes.
             receive(&mut incoming, asked.map_or(0, |()| bytes), parts).await;
         }
         std::future::pending::<Infallible>().await
     };
     let answer = tokio::select! {
-        taken = take(body.boxed()) => taken.unwrap_or_else(Answer::from),
+        taken = take(body.boxed()) => taken.unwrap_or_else(StreamResponse::from),
         never = pass_on => match never {},
     };
     frame::say(&mut outgoing, &answer, PATIENCE).await?;
@@ -233,12 +239,12 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (mut incoming, mut outgoing) = split(stream);
-    let (parts, mut waiting) = mpsc::channel::<Down>(PARTS_WAITING);
+    let (parts, mut waiting) = mpsc::channel::<ServerFrame>(PARTS_WAITING);
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
     let say = async {
         while let Some(part) = waiting.recv().await {
             frame::say(&mut outgoing, &part, BACKPRESSURE_LIMIT).await?;
-            if matches!(part, Down::Ended(_)) {
+            if matches!(part, ServerFrame::Ended(_)) {
                 return Ok(());
             }
         }
@@ -246,10 +252,10 @@ where
     };
     let follow = async {
         tokio::join!(
-            forward(stdout, parts.clone(), Down::Output),
-            forward(stderr, parts.clone(), Down::Errors),
+            forward(stdout, parts.clone(), ServerFrame::Output),
+            forward(stderr, parts.clone(), ServerFrame::Errors),
         );
-        let end = Down::Ended(exit.await.into());
+        let end = ServerFrame::Ended(exit.await.into());
         // Who does not listen any more has ended the session already.
         let _ = parts.send(end).await;
         std::future::pending::<()>().await;
@@ -269,7 +275,11 @@ where
 }
 
 /// Passes a program's output on until it ends.
-async fn forward(from: Option<Reader>, parts: mpsc::Sender<Down>, part: fn(Vec<u8>) -> Down) {
+async fn forward(
+    from: Option<Reader>,
+    parts: mpsc::Sender<ServerFrame>,
+    part: fn(Vec<u8>) -> ServerFrame,
+) {
     let Some(mut from) = from else { return };
     loop {
         let mut bytes = Vec::with_capacity(PART_BYTES);
@@ -294,19 +304,19 @@ async fn hear(
             Err(error) => return error,
         };
         match said {
-            Ok(Up::Input(bytes)) => {
+            Ok(ClientFrame::Input(bytes)) => {
                 let Some(writer) = &mut stdin else { continue };
                 // A program that reads no more takes no input; it goes on without.
                 if writer.write_all(&bytes).await.is_err() || writer.flush().await.is_err() {
                     stdin = None;
                 }
             }
-            Ok(Up::InputEnd) => {
+            Ok(ClientFrame::InputEnd) => {
                 if let Some(mut writer) = stdin.take() {
                     let _ = writer.shutdown().await;
                 }
             }
-            Ok(Up::Size { columns, rows }) => {
+            Ok(ClientFrame::Size { columns, rows }) => {
                 if let Some(resize) = &resize {
                     let _ = resize.send(TerminalSize { columns, rows });
                 }

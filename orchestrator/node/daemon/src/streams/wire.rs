@@ -1,4 +1,4 @@
-//! What is said on a `podium-streams/1` session: one [`Ask`], one [`Answer`], then [`Up`] and [`Down`] until it ended.
+//! What is said on a `podium-streams/1` session: one [`StreamRequest`], one [`StreamResponse`], then [`ClientFrame`] and [`ServerFrame`] until it ended.
 //!
 //! Postcard in frames. A session is one log, one program or one connection to a port; a connection's bytes follow the answer as
 //! they are, and so do those of an image of the operating system. Who asks has been checked by its key before.
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageArchive, LoadedImage, MetricsPage, Order};
+use podium_api::machines::{BootLog, ImageArchive, LoadedImage, MachineCommand, MetricsEndpoint};
 use podium_api::streams::{ExecExit, ExecRequest, LogOptions, TerminalSize};
 use podium_types::OsImage;
-use podium_types::kinds::metrics::summary::Depth;
+use podium_types::kinds::metrics::summary::StatsDetail;
 use serde::{Deserialize, Serialize};
 
 use crate::machine_api::unfit;
@@ -27,13 +27,13 @@ pub(super) const BACKPRESSURE_LIMIT: Duration = Duration::from_secs(4 * 60 * 60)
 
 /// What a session is for. The order of variants and fields is the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Ask {
+pub(super) enum StreamRequest {
     /// What a container has written.
-    Logs { pod: Pod, options: Logs },
+    Logs { pod: Pod, options: LogParams },
     /// A program in a container.
-    Exec { pod: Pod, program: Program },
+    Exec { pod: Pod, program: ExecParams },
     /// A container's own program.
-    Attach { pod: Pod, program: Program },
+    Attach { pod: Pod, program: ExecParams },
     /// A port of a pod.
     Connect { pod: Pod, port: u16 },
     /// What a machine has said. Others are asked too, for what they have of it.
@@ -45,17 +45,17 @@ pub(super) enum Ask {
     /// A port at the pod's own address.
     Reach { pod: Pod, port: u16 },
     /// What a container has written to one of its outputs.
-    LogsOf { pod: Pod, options: Logs, errors: bool },
+    LogsOf { pod: Pod, options: LogParams, errors: bool },
     /// What the machine and its pods use, as output in JSON.
-    MachineUsage { machine: String, depth: Depth },
+    MachineUsage { machine: String, depth: StatsDetail },
     /// What an administrator wants of the machine; its answer is output in JSON.
-    MachineOrder { machine: String, order: Order },
+    MachineOrder { machine: String, order: MachineCommand },
     /// The files of the audit log that the machine has, as output.
     MachineAudit { machine: String },
     /// Images for its containers. The archive is sent as an image for its other slot is.
     MachineArchive { machine: String, archive: ImageArchive },
     /// A page for Prometheus, as output.
-    MachineMetrics { machine: String, page: MetricsPage },
+    MachineMetrics { machine: String, page: MetricsEndpoint },
     /// A connection to its part in backups.
     MachineBackups { machine: String },
 }
@@ -68,7 +68,7 @@ pub(super) struct Pod {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Logs {
+pub(super) struct LogParams {
     container: String,
     follow: bool,
     previous: bool,
@@ -80,7 +80,7 @@ pub(super) struct Logs {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Program {
+pub(super) struct ExecParams {
     container: String,
     command: Vec<String>,
     stdin: bool,
@@ -91,7 +91,7 @@ pub(super) struct Program {
 
 /// Whether the session goes on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(super) enum StreamResponse {
     /// It does. Of an image: it is to be sent.
     Open,
     /// As the API says it.
@@ -106,7 +106,7 @@ pub(super) enum Answer {
 
 /// From who asks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Up {
+pub(super) enum ClientFrame {
     Input(Vec<u8>),
     InputEnd,
     Size { columns: u16, rows: u16 },
@@ -114,22 +114,22 @@ pub(super) enum Up {
 
 /// From the pod's node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Down {
+pub(super) enum ServerFrame {
     Output(Vec<u8>),
     Errors(Vec<u8>),
     /// Nothing comes after it.
-    Ended(End),
+    Ended(StreamExit),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum End {
+pub(super) enum StreamExit {
     /// Of a log.
     Complete,
     Code(i32),
     Failed(String),
 }
 
-impl From<LogOptions> for Logs {
+impl From<LogOptions> for LogParams {
     fn from(options: LogOptions) -> Self {
         // One output is asked for in another way.
         let LogOptions {
@@ -147,30 +147,31 @@ impl From<LogOptions> for Logs {
     }
 }
 
-impl From<Logs> for LogOptions {
-    fn from(logs: Logs) -> Self {
-        let Logs { container, follow, previous, since, tail_lines, timestamps, limit_bytes } = logs;
+impl From<LogParams> for LogOptions {
+    fn from(logs: LogParams) -> Self {
+        let LogParams { container, follow, previous, since, tail_lines, timestamps, limit_bytes } =
+            logs;
         let since = since.and_then(|since| Timestamp::from_nanosecond(since).ok());
         let output = None;
         Self { container, follow, previous, since, tail_lines, timestamps, limit_bytes, output }
     }
 }
 
-impl From<ExecRequest> for Program {
+impl From<ExecRequest> for ExecParams {
     fn from(request: ExecRequest) -> Self {
         let ExecRequest { container, command, stdin, stdout, stderr, tty } = request;
         Self { container, command, stdin, stdout, stderr, tty }
     }
 }
 
-impl From<Program> for ExecRequest {
-    fn from(program: Program) -> Self {
-        let Program { container, command, stdin, stdout, stderr, tty } = program;
+impl From<ExecParams> for ExecRequest {
+    fn from(program: ExecParams) -> Self {
+        let ExecParams { container, command, stdin, stdout, stderr, tty } = program;
         Self { container, command, stdin, stdout, stderr, tty }
     }
 }
 
-impl From<Status> for Answer {
+impl From<Status> for StreamResponse {
     fn from(status: Status) -> Self {
         match status.code {
             422 => Self::Unfit { message: status.message, causes: status.details.causes },
@@ -179,7 +180,7 @@ impl From<Status> for Answer {
     }
 }
 
-impl Answer {
+impl StreamResponse {
     /// The refusal as the API gives it on.
     pub(super) fn accepted(self) -> Result<(), Status> {
         match self {
@@ -192,7 +193,7 @@ impl Answer {
     }
 }
 
-impl From<ExecExit> for End {
+impl From<ExecExit> for StreamExit {
     fn from(exit: ExecExit) -> Self {
         match exit {
             ExecExit::Code(code) => Self::Code(code),
@@ -201,17 +202,17 @@ impl From<ExecExit> for End {
     }
 }
 
-impl From<End> for ExecExit {
-    fn from(end: End) -> Self {
+impl From<StreamExit> for ExecExit {
+    fn from(end: StreamExit) -> Self {
         match end {
-            End::Code(code) => Self::Code(code),
-            End::Failed(message) => Self::Failed(message),
-            End::Complete => Self::Failed("the node answered about a log".to_owned()),
+            StreamExit::Code(code) => Self::Code(code),
+            StreamExit::Failed(message) => Self::Failed(message),
+            StreamExit::Complete => Self::Failed("the node answered about a log".to_owned()),
         }
     }
 }
 
-impl From<TerminalSize> for Up {
+impl From<TerminalSize> for ClientFrame {
     fn from(size: TerminalSize) -> Self {
         Self::Size { columns: size.columns, rows: size.rows }
     }
@@ -224,10 +225,10 @@ mod tests {
     #[test]
     fn peer_streams_format_matches_its_fixtures() {
         podium_formats::Format::new("peer-streams", 1)
-            .postcard::<Ask>("request")
-            .postcard::<Answer>("response")
-            .postcard::<Up>("input")
-            .postcard::<Down>("output")
+            .postcard::<StreamRequest>("request")
+            .postcard::<StreamResponse>("response")
+            .postcard::<ClientFrame>("input")
+            .postcard::<ServerFrame>("output")
             .check();
     }
 }

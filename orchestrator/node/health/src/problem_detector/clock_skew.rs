@@ -3,7 +3,7 @@
 //! Nobody knows the true time here: who differs from most of those that it hears is the one that is wrong. Of two that differ, both
 //! say so.
 
-use super::Finding;
+use super::NodeProblem;
 
 /// Hardware clocks count whole seconds, so machines that have just booted differ by up to one.
 const SKEWED_MILLISECONDS: u64 = 2000;
@@ -14,7 +14,7 @@ const LOOKS: u32 = 3;
 
 /// This clock against that of another machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reading {
+pub(super) struct ClockSample {
     pub(super) peer: String,
     /// Negative if this one is behind.
     pub(super) ahead_milliseconds: i64,
@@ -26,14 +26,14 @@ pub(super) struct Reading {
 #[derive(Debug, Default)]
 pub(super) struct Skew {
     /// By how much it was ahead when that was said.
-    told: Option<(i64, Finding)>,
+    told: Option<(i64, NodeProblem)>,
     /// Looks in a row that said something else.
     against: u32,
 }
 
 impl Skew {
     /// Takes in what the machines that have answered say.
-    pub(super) fn learn(&mut self, readings: &[Reading]) {
+    pub(super) fn learn(&mut self, readings: &[ClockSample]) {
         let limit = if self.told.is_some() { RIGHT_MILLISECONDS } else { SKEWED_MILLISECONDS };
         let seen = skew(readings, limit);
         let is_news = match (&self.told, &seen) {
@@ -49,26 +49,26 @@ impl Skew {
         }
     }
 
-    pub(super) fn finding(&self) -> Option<Finding> {
+    pub(super) fn finding(&self) -> Option<NodeProblem> {
         self.told.as_ref().map(|(_, finding)| finding.clone())
     }
 }
 
 /// How far this clock is at least from more than half of the others, all on one side.
-fn skew(readings: &[Reading], limit: u64) -> Option<(i64, Finding)> {
+fn skew(readings: &[ClockSample], limit: u64) -> Option<(i64, NodeProblem)> {
     let sides = [(1, "ClockAhead", "ahead of"), (-1, "ClockBehind", "behind")];
     sides.into_iter().find_map(|(sign, reason, side)| {
-        let is_off = |it: &&Reading| {
+        let is_off = |it: &&ClockSample| {
             let surely = it.ahead_milliseconds.unsigned_abs().saturating_sub(it.error_milliseconds);
             it.ahead_milliseconds.signum() == sign && surely > limit
         };
-        let off: Vec<&Reading> = readings.iter().filter(is_off).collect();
+        let off: Vec<&ClockSample> = readings.iter().filter(is_off).collect();
         let least =
             off.iter().map(|it| it.ahead_milliseconds).min_by_key(|it| it.unsigned_abs())?;
         let peers: Vec<&str> = off.iter().map(|it| it.peer.as_str()).collect();
         let seconds = least.unsigned_abs().saturating_add(500) / 1000;
         let message = format!("its clock is {seconds} s {side} that of {}", peers.join(" and "));
-        let finding = Finding { condition: "ClockSkewed", reason, message };
+        let finding = NodeProblem { condition: "ClockSkewed", reason, message };
         (2 * off.len() > readings.len()).then_some((least, finding))
     })
 }
@@ -79,12 +79,12 @@ mod tests {
 
     /// What is said after so many looks at n1, n2…
     fn after(skew: &mut Skew, looks: u32, ahead: &[i64], error: u64) -> Option<String> {
-        let reading = |(ahead, number): (&i64, u32)| Reading {
+        let reading = |(ahead, number): (&i64, u32)| ClockSample {
             peer: format!("n{number}"),
             ahead_milliseconds: *ahead,
             error_milliseconds: error,
         };
-        let readings: Vec<Reading> = ahead.iter().zip(1..).map(reading).collect();
+        let readings: Vec<ClockSample> = ahead.iter().zip(1..).map(reading).collect();
         (0..looks).for_each(|_| skew.learn(&readings));
         skew.finding().map(|it| it.message)
     }

@@ -4,7 +4,7 @@ use podium_dns::Upstream;
 use podium_init::config::Problem;
 use podium_init::protocol::ConfigStatus;
 
-use super::Finding;
+use super::NodeProblem;
 
 /// A message names no more of anything…
 const NAMED_MAX: usize = 4;
@@ -12,7 +12,7 @@ const NAMED_MAX: usize = 4;
 const LETTERS_MAX: usize = 600;
 
 /// Those that were asked and do not answer.
-pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<Finding> {
+pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<NodeProblem> {
     let is_own = |it: &&Upstream| it.domains.iter().any(|domain| domain == ".");
     let is_silent = |it: &&Upstream| it.silent_since.is_some();
     let name = |it: &Upstream| match it.domains.first().filter(|_| !is_own(&it)) {
@@ -31,11 +31,11 @@ pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<Finding> {
     } else {
         ("SomeSilent", who)
     };
-    Some(Finding { condition: "NameserversSilent", reason, message })
+    Some(NodeProblem { condition: "NameserversSilent", reason, message })
 }
 
 /// A config that the machine was to have, and has not. What is wrong with a field may quote a secret, so only its place is told.
-pub(super) fn config(status: &ConfigStatus) -> Option<Finding> {
+pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
     let place = |problem: &Problem| {
         let field = if problem.field.is_empty() { "the document" } else { &problem.field };
         problem.line.map_or_else(|| field.to_owned(), |line| format!("{field} (line {line})"))
@@ -50,7 +50,7 @@ pub(super) fn config(status: &ConfigStatus) -> Option<Finding> {
         }
     };
     let message = message.chars().take(LETTERS_MAX).collect();
-    Some(Finding { condition: "ConfigRefused", reason, message })
+    Some(NodeProblem { condition: "ConfigRefused", reason, message })
 }
 
 #[cfg(test)]

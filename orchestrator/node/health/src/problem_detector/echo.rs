@@ -33,7 +33,7 @@ const ANSWER: u8 = 2;
 const WAITING_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Words {
+struct EchoHeader {
     kind: u8,
     round: u32,
     place: u8,
@@ -42,11 +42,11 @@ struct Words {
 }
 
 /// An answer, and when it came by both clocks.
-type Arrival = (Words, Instant, i64);
+type EchoReply = (EchoHeader, Instant, i64);
 
 /// What one machine has answered in a round.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct ProbeResults {
     /// Which questions.
     pub(super) sizes: Vec<u16>,
     /// How many milliseconds this clock is ahead of that one, give or take how many.
@@ -58,7 +58,7 @@ pub(super) struct Echo {
     socket: Arc<UdpSocket>,
     key: hmac::Key,
     round: u32,
-    arrivals: mpsc::Receiver<Arrival>,
+    arrivals: mpsc::Receiver<EchoReply>,
 }
 
 impl Echo {
@@ -93,7 +93,7 @@ impl Echo {
         &mut self,
         asked: &[(SocketAddr, Vec<u16>)],
         patience: Duration,
-    ) -> Vec<Answers> {
+    ) -> Vec<ProbeResults> {
         self.round = self.round.wrapping_add(1);
         while self.arrivals.try_recv().is_ok() {}
         let began = Instant::now();
@@ -101,21 +101,26 @@ impl Echo {
             let headers_bytes =
                 if address.is_ipv4() { IPV4_HEADERS_BYTES } else { IPV6_HEADERS_BYTES };
             for &size in sizes {
-                let words =
-                    Words { kind: QUESTION, round: self.round, place, size, time_milliseconds: 0 };
+                let words = EchoHeader {
+                    kind: QUESTION,
+                    round: self.round,
+                    place,
+                    size,
+                    time_milliseconds: 0,
+                };
                 let mut bytes = seal(words, &self.key);
                 bytes.resize(usize::from(size).saturating_sub(headers_bytes).max(SEALED_BYTES), 0);
                 // Linux takes an address of IPv4 as it is, also on a socket of both families.
                 send(&self.socket, &bytes, *address);
             }
         }
-        let mut all = vec![Answers::default(); asked.len()];
+        let mut all = vec![ProbeResults::default(); asked.len()];
         let mut missing: usize = asked.iter().map(|(_, sizes)| sizes.len()).sum();
         let mut until = began.saturating_add(patience);
         while missing > 0
             && let Ok(Some((words, at, own))) = timeout_at(until, self.arrivals.recv()).await
         {
-            let is_new = |it: &&mut Answers| !it.sizes.contains(&words.size);
+            let is_new = |it: &&mut ProbeResults| !it.sizes.contains(&words.size);
             let answers = all.get_mut(usize::from(words.place)).filter(is_new);
             let Some(answers) = answers.filter(|_| words.round == self.round) else { continue };
             missing -= 1;
@@ -132,7 +137,7 @@ impl Echo {
 }
 
 /// Answers questions and hands on answers, until nobody takes them any more.
-async fn listen(socket: Arc<UdpSocket>, key: hmac::Key, arrived: mpsc::Sender<Arrival>) {
+async fn listen(socket: Arc<UdpSocket>, key: hmac::Key, arrived: mpsc::Sender<EchoReply>) {
     // The kernel cuts off the zeros.
     let mut bytes = [0; SEALED_BYTES];
     loop {
@@ -145,7 +150,7 @@ async fn listen(socket: Arc<UdpSocket>, key: hmac::Key, arrived: mpsc::Sender<Ar
         let time_milliseconds = Timestamp::now().as_millisecond();
         match words.kind {
             QUESTION => {
-                let answer = Words { kind: ANSWER, time_milliseconds, ..words };
+                let answer = EchoHeader { kind: ANSWER, time_milliseconds, ..words };
                 send(&socket, &seal(answer, &key), from);
             }
             // More than were asked for are repeated ones.
@@ -160,7 +165,7 @@ fn send(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) {
     let _ = SockRef::from(socket).send_to(bytes, &to.into());
 }
 
-fn seal(words: Words, key: &hmac::Key) -> Vec<u8> {
+fn seal(words: EchoHeader, key: &hmac::Key) -> Vec<u8> {
     let mut bytes = vec![words.kind];
     bytes.extend(words.round.to_be_bytes());
     bytes.push(words.place);
@@ -171,11 +176,11 @@ fn seal(words: Words, key: &hmac::Key) -> Vec<u8> {
     bytes
 }
 
-fn open(bytes: &[u8], key: &hmac::Key) -> Option<Words> {
+fn open(bytes: &[u8], key: &hmac::Key) -> Option<EchoHeader> {
     let (words, seal) = bytes.split_first_chunk::<WORDS_BYTES>()?;
     hmac::verify(key, words, seal).ok()?;
     let [kind, a, b, c, d, place, high, low, time @ ..] = *words;
-    Some(Words {
+    Some(EchoHeader {
         kind,
         round: u32::from_be_bytes([a, b, c, d]),
         place,
@@ -199,7 +204,8 @@ mod tests {
     #[test]
     fn the_bytes_stay_as_they_are_and_none_can_be_changed() {
         let key = hmac::Key::new(hmac::HMAC_SHA256, b"key");
-        let words = Words { kind: ANSWER, round: 3, place: 4, size: 1500, time_milliseconds: 7 };
+        let words =
+            EchoHeader { kind: ANSWER, round: 3, place: 4, size: 1500, time_milliseconds: 7 };
         let sealed = seal(words, &key);
         assert_eq!(sealed[..WORDS_BYTES], [2, 0, 0, 0, 3, 4, 5, 220, 0, 0, 0, 0, 0, 0, 0, 7]);
         assert_eq!((sealed.len(), open(&sealed, &key)), (SEALED_BYTES, Some(words)));
@@ -243,9 +249,12 @@ mod tests {
             assert_eq!(length, 1500 - headers_bytes);
             let question = open(&bytes[..SEALED_BYTES], &key).expect("sealed");
             let time_milliseconds = Timestamp::now().as_millisecond() - 3_600_000;
-            let answer = Words { kind: ANSWER, time_milliseconds, ..question };
-            let old =
-                Words { round: question.round.wrapping_sub(1), time_milliseconds: 0, ..answer };
+            let answer = EchoHeader { kind: ANSWER, time_milliseconds, ..question };
+            let old = EchoHeader {
+                round: question.round.wrapping_sub(1),
+                time_milliseconds: 0,
+                ..answer
+            };
             for words in [old, answer] {
                 peer.send_to(&seal(words, &key), from).await.expect("sent");
             }
@@ -258,8 +267,9 @@ mod tests {
     #[test]
     fn peer_echo_format_matches_its_fixtures() {
         let key = hmac::Key::new(hmac::HMAC_SHA256, b"key");
-        let datagram =
-            |kind| seal(Words { kind, round: 3, place: 4, size: 1400, time_milliseconds: 5 }, &key);
+        let datagram = |kind| {
+            seal(EchoHeader { kind, round: 3, place: 4, size: 1400, time_milliseconds: 5 }, &key)
+        };
         podium_formats::Format::new("peer-echo", 1)
             .bytes("request", datagram(QUESTION))
             .bytes("response", datagram(ANSWER))

@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use podium_api::client::{Client, Refusal};
+use podium_api::client::{ApiError, Client};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Step};
 use serde_json::json;
 
-use super::Finding;
+use super::NodeProblem;
 
 /// The type of the Node's condition.
 pub const CONDITION: &str = "DiskFailing";
@@ -25,35 +25,35 @@ const ERRORS: &str = "Errors";
 const STAYS_SLOW: &str = "StaysSlow";
 
 /// For what the disk has said to the store.
-pub fn of_error(error: &str) -> Finding {
+pub fn of_error(error: &str) -> NodeProblem {
     let message = format!("its disk does not take what the store writes: {error}");
-    Finding { condition: CONDITION, reason: ERRORS, message }
+    NodeProblem { condition: CONDITION, reason: ERRORS, message }
 }
 
-pub(super) fn stays_slow(message: String) -> Finding {
-    Finding { condition: CONDITION, reason: STAYS_SLOW, message }
+pub(super) fn stays_slow(message: String) -> NodeProblem {
+    NodeProblem { condition: CONDITION, reason: STAYS_SLOW, message }
 }
 
 /// What was found, and when it was last seen.
 #[derive(Debug)]
-pub struct Suspicion {
+pub struct DiskFailureState {
     note: PathBuf,
-    held: Option<(Finding, Instant)>,
+    held: Option<(NodeProblem, Instant)>,
 }
 
-impl Suspicion {
+impl DiskFailureState {
     /// Goes on with what an earlier program has noted.
     pub fn open(note: PathBuf, now: Instant) -> Self {
         let text = fs::read_to_string(&note).unwrap_or_default();
         let held = text.split_once(' ').map(|(reason, message)| {
             let reason = if reason == ERRORS { ERRORS } else { STAYS_SLOW };
-            (Finding { condition: CONDITION, reason, message: message.to_owned() }, now)
+            (NodeProblem { condition: CONDITION, reason, message: message.to_owned() }, now)
         });
         Self { note, held }
     }
 
     /// What is to be told now.
-    pub fn see(&mut self, seen: Option<Finding>, now: Instant) -> Option<Finding> {
+    pub fn see(&mut self, seen: Option<NodeProblem>, now: Instant) -> Option<NodeProblem> {
         // Without the note it is only forgotten earlier, or later.
         match (seen, &mut self.held) {
             (Some(_), Some((_, last))) => *last = now,
@@ -72,7 +72,7 @@ impl Suspicion {
 }
 
 /// Puts the condition on a Node unless it is there. For a voter that cannot count on its own store for that.
-pub async fn tell(client: &dyn Client, node: &str, finding: &Finding) -> Result<(), Refusal> {
+pub async fn tell(client: &dyn Client, node: &str, finding: &NodeProblem) -> Result<(), ApiError> {
     let key = ObjectKey::new(resources::NODES, "", node);
     let Some(mut object) = client.get(&key).await? else { return Ok(()) };
     let all = object.pointer_mut("/status/conditions").and_then(|it| it.as_array_mut());
@@ -94,13 +94,13 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let (note, began) = (folder.path().join("note"), Instant::now());
         let first = Some(of_error("Input/output error"));
-        let mut suspicion = Suspicion::open(note.clone(), began);
+        let mut suspicion = DiskFailureState::open(note.clone(), began);
         assert_eq!(suspicion.see(None, began), None);
         assert_eq!(suspicion.see(first.clone(), began), first);
-        let mut suspicion = Suspicion::open(note.clone(), began);
+        let mut suspicion = DiskFailureState::open(note.clone(), began);
         assert_eq!(suspicion.see(Some(stays_slow("slow".into())), began + LASTS), first);
         assert_eq!(suspicion.see(None, began + LASTS * 3 / 2), first);
         assert_eq!(suspicion.see(None, began + LASTS * 2), None);
-        assert_eq!(Suspicion::open(note, began).see(None, began), None);
+        assert_eq!(DiskFailureState::open(note, began).see(None, began), None);
     }
 }

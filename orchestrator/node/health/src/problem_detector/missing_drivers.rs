@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::Finding;
+use super::NodeProblem;
 
 /// A line of the console has no room for more.
 const NAMED_MAX: usize = 4;
@@ -64,13 +64,13 @@ fn read(folder: &Path) -> Option<Device> {
 }
 
 /// What is to be said of those without a driver.
-pub(super) fn judge(devices: &[Device]) -> Option<Finding> {
+pub(super) fn judge(devices: &[Device]) -> Option<NodeProblem> {
     let name = |it: &Device| format!("the {} {} at {}", it.kind, it.id, it.place);
     let mut names: Vec<String> = devices.iter().take(NAMED_MAX).map(name).collect();
     if devices.len() > NAMED_MAX {
         names.push(format!("{} more", devices.len() - NAMED_MAX));
     }
-    (!devices.is_empty()).then(|| Finding {
+    (!devices.is_empty()).then(|| NodeProblem {
         condition: "DriverMissing",
         reason: "DeviceWithoutDriver",
         message: format!("it has no driver for {}", names.join(" and ")),

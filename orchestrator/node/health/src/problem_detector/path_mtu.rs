@@ -19,7 +19,7 @@ const SILENCES: u32 = 10;
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Way {
+pub(super) struct PathMtu {
     claimed: u16,
     /// The largest that was answered since the large one was not…
     passes: u16,
@@ -31,7 +31,7 @@ pub(super) struct Way {
     limit: Option<u16>,
 }
 
-impl Way {
+impl PathMtu {
     /// From a link that claims this MTU.
     pub(super) fn new(claimed: u16) -> Self {
         let claimed = claimed.max(SMALL_BYTES);
@@ -56,7 +56,7 @@ impl Way {
         sizes
     }
 
-    /// Takes in which of [`Way::sizes`] were answered.
+    /// Takes in which of [`PathMtu::sizes`] were answered.
     pub(super) fn learn(&mut self, answered: &[u16]) {
         let Some(largest) = answered.iter().copied().max() else {
             self.silences = self.silences.saturating_add(1);
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     /// One look: a round, and those of a search. Gives how many packets were sent.
-    fn look(way: &mut Way, mut arrives: impl FnMut(u16) -> bool) -> usize {
+    fn look(way: &mut PathMtu, mut arrives: impl FnMut(u16) -> bool) -> usize {
         let mut packets = 0;
         loop {
             let sizes = way.sizes();
@@ -114,7 +114,7 @@ mod tests {
     fn a_limit_is_found_to_the_byte_at_the_first_look() {
         for (claimed, limit) in [(1500, 1400), (1500, 1499), (1500, 576), (9000, 1500), (9216, 76)]
         {
-            let mut way = Way::new(claimed);
+            let mut way = PathMtu::new(claimed);
             assert_eq!(look(&mut way, |_| true), 2, "a good way costs two packets");
             assert_eq!(way.limit(), None);
             look(&mut way, |size| size <= limit);
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn a_limit_is_followed_until_it_is_gone_or_the_machine_is() {
-        let mut way = Way::new(1500);
+        let mut way = PathMtu::new(1500);
         for limit in [1400, 1280, 1450] {
             look(&mut way, |size| size <= limit);
             assert_eq!(way.limit(), Some(limit));
@@ -147,7 +147,7 @@ mod tests {
             dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             !(dice >> 33).is_multiple_of(5)
         };
-        let (mut good, mut bad) = (Way::new(1500), Way::new(1500));
+        let (mut good, mut bad) = (PathMtu::new(1500), PathMtu::new(1500));
         look(&mut bad, |size| size <= 1400);
         for _ in 0..1000 {
             look(&mut good, |_| arrives());

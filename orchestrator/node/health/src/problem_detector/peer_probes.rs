@@ -6,13 +6,13 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use podium_init::config::PEER_PORT;
-use podium_uplink::directory::{Directory, Entry};
+use podium_uplink::machine_directory::{Entry, MachineDirectory};
 use tokio::sync::watch;
 
-use super::Finding;
-use super::clock_skew::{Reading, Skew};
+use super::NodeProblem;
+use super::clock_skew::{ClockSample, Skew};
 use super::echo::Echo;
-use super::path_mtu::Way;
+use super::path_mtu::PathMtu;
 
 /// Voters, which everybody has to reach; and as many of those that follow by name, so that everybody is reached by somebody.
 const OF_EACH: usize = 2;
@@ -20,24 +20,24 @@ const OF_EACH: usize = 2;
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// See the module.
-pub struct Neighbours {
+pub struct ProbePeers {
     name: String,
-    directory: watch::Receiver<Directory>,
+    directory: watch::Receiver<MachineDirectory>,
     /// What this machine's link claims to carry.
     mtu_bytes: watch::Receiver<u32>,
     patience: Duration,
     echo: Option<Echo>,
-    ways: BTreeMap<(String, IpAddr), Way>,
+    ways: BTreeMap<(String, IpAddr), PathMtu>,
     limit: watch::Sender<Option<u16>>,
     skew: Skew,
 }
 
-impl Neighbours {
+impl ProbePeers {
     /// Of the node of this name. Answers the others from now on.
     pub fn new(
         name: String,
         token: &[u8],
-        mut directory: watch::Receiver<Directory>,
+        mut directory: watch::Receiver<MachineDirectory>,
         mtu_bytes: watch::Receiver<u32>,
         factor: u32,
     ) -> Self {
@@ -55,10 +55,10 @@ impl Neighbours {
         self.choose_anew();
         let readings = self.round(|_| true).await;
         self.skew.learn(&readings);
-        while self.ways.values().any(Way::is_searching) {
-            self.round(Way::is_searching).await;
+        while self.ways.values().any(PathMtu::is_searching) {
+            self.round(PathMtu::is_searching).await;
         }
-        let least = self.ways.values().filter_map(Way::limit).min();
+        let least = self.ways.values().filter_map(PathMtu::limit).min();
         self.limit.send_if_modified(|known| std::mem::replace(known, least) != least);
     }
 
@@ -68,12 +68,12 @@ impl Neighbours {
     }
 
     /// What is wrong with the clock.
-    pub(super) fn clock(&self) -> Option<Finding> {
+    pub(super) fn clock(&self) -> Option<NodeProblem> {
         self.skew.finding()
     }
 
     /// What is wrong with large packets.
-    pub(super) fn packets(&self) -> Option<Finding> {
+    pub(super) fn packets(&self) -> Option<NodeProblem> {
         let limits = self.ways.iter().filter_map(|((peer, _), way)| Some((&**peer, way.limit()?)));
         vanishing(*self.mtu_bytes.borrow(), &limits.collect::<Vec<_>>())
     }
@@ -87,11 +87,11 @@ impl Neighbours {
         let mut before = std::mem::take(&mut self.ways);
         for peer in choose(&self.directory.borrow_and_update(), &self.name) {
             let known = before.remove(&peer).filter(|_| !another_link);
-            self.ways.insert(peer, known.unwrap_or_else(|| Way::new(claimed)));
+            self.ways.insert(peer, known.unwrap_or_else(|| PathMtu::new(claimed)));
         }
     }
 
-    async fn round(&mut self, takes_part: fn(&Way) -> bool) -> Vec<Reading> {
+    async fn round(&mut self, takes_part: fn(&PathMtu) -> bool) -> Vec<ClockSample> {
         let Some(echo) = &mut self.echo else { return Vec::new() };
         let ways: Vec<_> = self.ways.iter_mut().filter(|(_, way)| takes_part(way)).collect();
         let asked: Vec<_> = ways
@@ -103,7 +103,7 @@ impl Neighbours {
         for (((peer, _), way), answers) in ways.into_iter().zip(answers) {
             way.learn(&answers.sizes);
             if let Some((ahead_milliseconds, error_milliseconds)) = answers.clock {
-                readings.push(Reading {
+                readings.push(ClockSample {
                     peer: peer.clone(),
                     ahead_milliseconds,
                     error_milliseconds,
@@ -115,7 +115,7 @@ impl Neighbours {
 }
 
 /// By name and address.
-fn choose(directory: &Directory, me: &str) -> Vec<(String, IpAddr)> {
+fn choose(directory: &MachineDirectory, me: &str) -> Vec<(String, IpAddr)> {
     let after = directory.range::<str, _>((Excluded(me), Unbounded));
     let ring = after.chain(directory.range::<str, _>((Unbounded, Excluded(me))));
     let own = directory.get(me).map(|entry| entry.addresses.as_slice()).unwrap_or_default();
@@ -132,21 +132,21 @@ fn choose(directory: &Directory, me: &str) -> Vec<(String, IpAddr)> {
     chosen
 }
 
-fn vanishing(claimed: u32, limits: &[(&str, u16)]) -> Option<Finding> {
+fn vanishing(claimed: u32, limits: &[(&str, u16)]) -> Option<NodeProblem> {
     let least = limits.iter().map(|(_, limit)| *limit).min()?;
     let peers: Vec<&str> = limits.iter().map(|(peer, _)| *peer).collect();
     let message = format!(
         "its link claims an MTU of {claimed}, but packets of more than {least} bytes vanish on the way to {}",
         peers.join(" and ")
     );
-    Some(Finding { condition: "MTUTooLarge", reason: "LargePacketsVanish", message })
+    Some(NodeProblem { condition: "MTUTooLarge", reason: "LargePacketsVanish", message })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn directory(machines: u8) -> Directory {
+    fn directory(machines: u8) -> MachineDirectory {
         let entry = |number| Entry {
             key: vec![number],
             addresses: vec![IpAddr::from([10, 0, 0, number])],
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn nobody_asks_more_than_four_and_everybody_is_asked() {
-        let names = |directory: &Directory, me: &str| -> Vec<String> {
+        let names = |directory: &MachineDirectory, me: &str| -> Vec<String> {
             choose(directory, me).into_iter().map(|(name, _)| name).collect()
         };
         assert!(names(&directory(1), "n1").is_empty());

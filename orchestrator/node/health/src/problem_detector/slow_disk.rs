@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use podium_node_common::atomic_file;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::{Finding, failing_disk};
+use super::{NodeProblem, failing_disk};
 
 /// A disk that turns takes 5 to 20 ms to seek and flush. It is over at half of this.
 const SLOW: Duration = Duration::from_millis(50);
@@ -50,7 +50,7 @@ impl Counts {
 
 /// The judgement. Pure.
 #[derive(Debug, Default)]
-struct Pace {
+struct SlowDiskDetector {
     disk: String,
     factor: u32,
     /// How long it has been busy since it last was quick, and what it has finished in that time.
@@ -59,10 +59,10 @@ struct Pace {
     dying: Duration,
     quick_looks: u32,
     idle_looks: u32,
-    told: Option<Finding>,
+    told: Option<NodeProblem>,
 }
 
-impl Pace {
+impl SlowDiskDetector {
     fn learn(&mut self, before: Counts, now: Counts, between: Duration) {
         let finished = now.finished.saturating_sub(before.finished);
         let hangs = finished == 0 && before.in_flight > 0 && now.in_flight > 0;
@@ -93,7 +93,7 @@ impl Pace {
         }
     }
 
-    fn finding(&self) -> Finding {
+    fn finding(&self) -> NodeProblem {
         let (disk, (busy, finished)) = (&self.disk, self.slow);
         let (reason, message) = match busy.as_millis().checked_div(finished.into()) {
             Some(each) => {
@@ -104,11 +104,11 @@ impl Pace {
                 ("RequestHangs", format!("its disk {disk} has finished nothing in {seconds} s"))
             }
         };
-        Finding { condition: "DiskSlow", reason, message }
+        NodeProblem { condition: "DiskSlow", reason, message }
     }
 
-    fn dying(&self) -> Option<Finding> {
-        let Finding { message, .. } = self.told.as_ref()?;
+    fn dying(&self) -> Option<NodeProblem> {
+        let NodeProblem { message, .. } = self.told.as_ref()?;
         let lasts = DYING_LASTS.saturating_mul(self.factor);
         let words = || format!("{message}, and has been no better for {} s", lasts.as_secs());
         (self.dying >= lasts).then(|| failing_disk::stays_slow(words()))
@@ -121,15 +121,15 @@ impl Pace {
 }
 
 /// Reads the counts of one disk.
-pub(super) struct Gauge {
+pub(super) struct DiskStatsReader {
     stat: PathBuf,
     scratch: PathBuf,
     last: Option<(Counts, Instant)>,
-    pace: Pace,
+    pace: SlowDiskDetector,
     writing: Option<JoinHandle<()>>,
 }
 
-impl Gauge {
+impl DiskStatsReader {
     /// Of the disk that has this partition; none if the kernel does not know it. `scratch`: a file there.
     pub(super) fn open(sys: &Path, partition: &str, scratch: PathBuf, factor: u32) -> Option<Self> {
         let name = Path::new(partition).file_name()?;
@@ -138,12 +138,12 @@ impl Gauge {
             folder.pop();
         }
         let disk = format!("/dev/{}", folder.file_name()?.display());
-        let pace = Pace { disk, factor, ..Pace::default() };
+        let pace = SlowDiskDetector { disk, factor, ..SlowDiskDetector::default() };
         Some(Self { stat: folder.join("stat"), scratch, last: None, pace, writing: None })
     }
 
     /// Never waits for the disk.
-    pub(super) fn look(&mut self, now: Instant) -> Option<Finding> {
+    pub(super) fn look(&mut self, now: Instant) -> Option<NodeProblem> {
         let counts = Counts::parse(&fs::read_to_string(&self.stat).ok()?)?;
         if let Some((before, then)) = self.last.replace((counts, now)) {
             self.pace.learn(before, counts, now.saturating_duration_since(then));
@@ -158,7 +158,7 @@ impl Gauge {
     }
 
     /// Whether it was so slow for so long, at the last look, that it is taken for dying.
-    pub(super) fn dying(&self) -> Option<Finding> {
+    pub(super) fn dying(&self) -> Option<NodeProblem> {
         self.pace.dying()
     }
 }
@@ -169,12 +169,12 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn pace(factor: u32) -> Pace {
-        Pace { disk: "/dev/sda".to_owned(), factor, ..Pace::default() }
+    fn pace(factor: u32) -> SlowDiskDetector {
+        SlowDiskDetector { disk: "/dev/sda".to_owned(), factor, ..SlowDiskDetector::default() }
     }
 
     /// What is said after so many seconds, in each of which it finished so much and was so busy.
-    fn after(pace: &mut Pace, seconds: u32, each: (u64, u64, u64)) -> Option<String> {
+    fn after(pace: &mut SlowDiskDetector, seconds: u32, each: (u64, u64, u64)) -> Option<String> {
         let (finished, sectors, busy_milliseconds) = each;
         let now = Counts { finished, sectors, busy_milliseconds, in_flight: 0 };
         (0..seconds).for_each(|_| pace.learn(Counts::default(), now, SECOND));
@@ -238,8 +238,8 @@ mod tests {
         let counts =
             Counts { finished: 508, sectors: 35_330, busy_milliseconds: 640, in_flight: 1 };
         assert_eq!((Counts::parse(stat), Counts::parse("1 2 3")), (Some(counts), None));
-        assert!(Gauge::open(sys, "/dev/sdb1", PathBuf::new(), 1).is_none());
-        let mut gauge = Gauge::open(sys, "/dev/vda2", PathBuf::new(), 1).expect("a disk");
+        assert!(DiskStatsReader::open(sys, "/dev/sdb1", PathBuf::new(), 1).is_none());
+        let mut gauge = DiskStatsReader::open(sys, "/dev/vda2", PathBuf::new(), 1).expect("a disk");
         let began = Instant::now();
         let said = [0, 1, 2, 3].map(|at| gauge.look(began + SECOND * at).map(|it| it.message));
         let hangs = "its disk /dev/vda has finished nothing in 3 s".to_owned();

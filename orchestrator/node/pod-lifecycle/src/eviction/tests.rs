@@ -5,7 +5,7 @@ use std::time::Duration;
 use podium_types::k8s::api::core::v1::Pod;
 use serde_json::{Value, json};
 
-use super::{Disk, DiskUsage, Evictions, Resident, is_limited};
+use super::{Disk, DiskUsage, Evictions, PodDiskUsage, is_limited};
 
 const MIB: u64 = 1 << 20;
 
@@ -35,7 +35,7 @@ fn decide(
     disk: Disk,
     pods: &[(&Pod, DiskUsage)],
 ) -> Vec<String> {
-    let residents: Vec<_> = pods.iter().map(|(pod, usage)| Resident { pod, usage }).collect();
+    let residents: Vec<_> = pods.iter().map(|(pod, usage)| PodDiskUsage { pod, usage }).collect();
     let decided = evictions.decide(Duration::from_secs(at), disk, &residents);
     assert!(decided.iter().all(|eviction| eviction.verdict.reason == "Evicted"));
     decided.into_iter().map(|it| format!("{}: {}", it.uid, it.verdict.message)).collect()

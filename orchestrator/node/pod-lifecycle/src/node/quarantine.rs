@@ -9,16 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use podium_types::containment::{
-    self, Counted, PANICKED, Panic, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
-};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
+use podium_types::panic_containment::{
+    self, PANICKED, Panic, QuarantineToken, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
+};
 use podium_types::{Now, Severity};
 
-use super::{Answer, Entry, NodeCommand, NodePods, Remains, hand_out, references_of, uid_of};
+use super::{
+    CommandResult, Entry, NodeCommand, NodePods, RecoveredState, hand_out, references_of, uid_of,
+};
 use crate::teardown::TeardownStep;
-use crate::{Intent, Occurrence, Phase, PodCommand, PodEvent, PodLifecycle, Refusal, Stage};
+use crate::{Intent, LifecycleEvent, Phase, PodCommand, PodEvent, PodLifecycle, Rejection, Stage};
 
 pub(super) const COMPONENT: &str = "kubelet";
 
@@ -30,11 +32,11 @@ pub(super) struct Quarantine {
     pod: Arc<Pod>,
     /// The lifecycle could not be created, and the entry holds a placeholder.
     is_new: bool,
-    remains: Option<Remains>,
+    remains: Option<RecoveredState>,
     events: Vec<PodEvent>,
     /// Commands that panicked. The queue still counts them as running.
     commands: Vec<PodCommand>,
-    _counted: Counted,
+    _counted: QuarantineToken,
 }
 
 impl Quarantine {
@@ -81,7 +83,7 @@ impl NodePods {
     pub(super) fn begin_suspended(
         &mut self,
         now: Now,
-        (pod, remains): (Arc<Pod>, Option<Remains>),
+        (pod, remains): (Arc<Pod>, Option<RecoveredState>),
         panic: &Panic,
         out: &mut Vec<NodeCommand>,
     ) {
@@ -104,7 +106,7 @@ impl NodePods {
         let Some(entry) = self.pods.get_mut(uid) else { return };
         if entry.is_abandoned && !matches!(command, StopSandbox | DetachNetwork | RemoveVolumes) {
             // Nothing but the teardown is worth a retry.
-            return self.hear(now, uid, Answer::Done(command.dispatch()), out);
+            return self.hear(now, uid, CommandResult::Done(command.dispatch()), out);
         }
         entry.suspend(now, &panic, out).commands.push(command);
         entry.abandon_if_ending(now, out);
@@ -153,7 +155,8 @@ impl Entry {
         {
             *pod = identity(pod);
         }
-        let snapshot = containment::is_enabled().then(|| (self.lifecycle.clone(), event.clone()));
+        let snapshot =
+            panic_containment::is_enabled().then(|| (self.lifecycle.clone(), event.clone()));
         let (uid, mut commands) = (self.uid(), Vec::new());
         let result = contain(COMPONENT, || {
             if let PodEvent::Desired(pod) = &event
@@ -222,7 +225,7 @@ impl Entry {
             intent: if is_deleted { Intent::Delete } else { Intent::Finish },
             removed,
             frozen: removed || Phase::of(held.pod.status.as_ref()).is_terminal(),
-            verdict: Some(verdict.unwrap_or(Refusal { reason: PANICKED.to_owned(), message })),
+            verdict: Some(verdict.unwrap_or(Rejection { reason: PANICKED.to_owned(), message })),
             ..PodLifecycle::blank(identity(&held.pod), old.settings.clone(), now)
         };
         self.queue.cancel_waiting();
@@ -242,7 +245,7 @@ impl Entry {
         out: &mut Vec<NodeCommand>,
     ) {
         let occurrence =
-            Occurrence { severity, reason: reason.to_owned(), message, field_path: None };
+            LifecycleEvent { severity, reason: reason.to_owned(), message, field_path: None };
         out.push(NodeCommand { uid: self.uid(), command: PodCommand::Record(occurrence) });
     }
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::PodCommand;
-use crate::bugs::{Bug, active};
+use crate::planted_bugs::{Bug, active};
 
 /// How a command stands to the other commands of its pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use podium_types::Now;
-use podium_types::containment::{self, Panic, RETRY_INTERVAL};
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
+use podium_types::panic_containment::{self, Panic, RETRY_INTERVAL};
 use serde_json::{Value, json};
 
-use super::{Answer, Dispatch, NodeCommand, NodePods, Remains};
+use super::{CommandResult, Dispatch, NodeCommand, NodePods, RecoveredState};
 use crate::resources::Resources;
 use crate::{PodCommand, PodEvent, PodRecord, PodRecordV1, Settings};
 
@@ -24,7 +24,7 @@ fn asks(cpu_milli: u32) -> Value {
     json!({"containers": [{"name": "c", "image": "i:1", "resources": {"requests": requests}}]})
 }
 
-fn left(uid: &str, name: &str) -> (String, Remains) {
+fn left(uid: &str, name: &str) -> (String, RecoveredState) {
     let (namespace, name) = ("ns".to_owned(), name.to_owned());
     let record = PodRecordV1 { uid: uid.to_owned(), namespace, name, ..PodRecordV1::default() };
     (uid.to_owned(), (PodRecord::V1(record), None))
@@ -51,7 +51,7 @@ impl Node {
         decide(&mut self.pods, now, &mut self.commands);
     }
 
-    fn list(&mut self, pods: &[&Arc<Pod>], left: &[(String, Remains)]) {
+    fn list(&mut self, pods: &[&Arc<Pod>], left: &[(String, RecoveredState)]) {
         let pods = pods.iter().map(|pod| Arc::clone(pod)).collect();
         let left = left.iter().cloned().collect();
         self.decide(|node, now, out| node.list(now, pods, left, out));
@@ -68,8 +68,8 @@ impl Node {
         let known = self.commands.remove(found.unwrap_or_else(|| {
             panic!("{uid} has no such command under way: {:#?}", self.commands)
         }));
-        let answers = event.into_iter().map(Answer::Event);
-        for answer in answers.chain([Answer::Done(known.command.dispatch())]) {
+        let answers = event.into_iter().map(CommandResult::Event);
+        for answer in answers.chain([CommandResult::Done(known.command.dispatch())]) {
             self.decide(|node, now, out| node.hear(now, uid, answer, out));
         }
     }
@@ -285,7 +285,7 @@ fn injected_panic() -> Panic {
 
 #[test]
 fn lifecycle_is_rolled_back_after_a_panic_and_its_event_is_replayed() {
-    containment::enable();
+    panic_containment::enable();
     let mut node = Node::new();
     node.desire(&pod("u", "p", asks(100)));
     node.answer("u", prepares, None);
@@ -323,12 +323,12 @@ fn pod_whose_admission_panicked_is_retried_when_it_changes() {
 fn evicted_pod_that_panics_fails_only_after_its_teardown() {
     let mut node = Node::new();
     node.desire(&pod("u", "p", asks(100)));
-    let eviction = crate::Refusal { reason: "Evicted".to_owned(), message: String::new() };
+    let eviction = crate::Rejection { reason: "Evicted".to_owned(), message: String::new() };
     node.decide(|node, now, out| {
-        node.hear(now, "u", Answer::Event(PodEvent::Evicted(eviction)), out);
+        node.hear(now, "u", CommandResult::Event(PodEvent::Evicted(eviction)), out);
     });
     node.commands.clear();
-    let panicked = Answer::Panicked(Box::new(PodCommand::PrepareVolumes), injected_panic());
+    let panicked = CommandResult::Panicked(Box::new(PodCommand::PrepareVolumes), injected_panic());
     node.decide(|node, now, out| node.hear(now, "u", panicked, out));
     assert_eq!(node.refusal("u"), None);
     node.take_down("u");

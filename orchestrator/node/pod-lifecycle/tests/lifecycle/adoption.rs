@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use podium_pod_lifecycle::Phase;
 
-use super::runtime::{Behaviour, Node, Script, containers, pod};
+use super::fake_runtime::{Behaviour, Node, Script, containers, pod};
 
 fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)

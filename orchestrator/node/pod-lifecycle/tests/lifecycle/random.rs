@@ -6,7 +6,7 @@ use podium_pod_lifecycle::{Phase, PodEvent, PodLifecycle, StartStage};
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::runtime::{Behaviour, Node, Script, containers, pod};
+use super::fake_runtime::{Behaviour, Node, Script, containers, pod};
 
 fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
@@ -169,7 +169,7 @@ fn behaviour() -> impl Strategy<Value = Behaviour> {
 
 /// What may befall a pod from outside.
 #[derive(Debug, Clone)]
-enum Blow {
+enum Disruption {
     RestartProgram,
     Reboot,
     KillShim,
@@ -181,28 +181,28 @@ enum Blow {
     Debug,
 }
 
-fn blow() -> impl Strategy<Value = (u64, Blow)> {
+fn blow() -> impl Strategy<Value = (u64, Disruption)> {
     let blows = vec![
-        Blow::RestartProgram,
-        Blow::Reboot,
-        Blow::KillShim,
-        Blow::KillBoth,
-        Blow::ShutDown,
-        Blow::KillContainer,
-        Blow::References,
-        Blow::Resize,
-        Blow::Debug,
+        Disruption::RestartProgram,
+        Disruption::Reboot,
+        Disruption::KillShim,
+        Disruption::KillBoth,
+        Disruption::ShutDown,
+        Disruption::KillContainer,
+        Disruption::References,
+        Disruption::Resize,
+        Disruption::Debug,
     ];
     (0_u64..15_000, prop::sample::select(blows))
 }
 
-fn strike(node: &mut Node, blow: &Blow) {
+fn strike(node: &mut Node, blow: &Disruption) {
     match blow {
-        Blow::RestartProgram => node.restart_program(),
-        Blow::Reboot => node.reboot(),
-        Blow::KillShim => node.kill_shim(),
-        Blow::KillBoth => node.kill_both(),
-        Blow::ShutDown => {
+        Disruption::RestartProgram => node.restart_program(),
+        Disruption::Reboot => node.reboot(),
+        Disruption::KillShim => node.kill_shim(),
+        Disruption::KillBoth => node.kill_both(),
+        Disruption::ShutDown => {
             node.feed(PodEvent::NodeStopping { limit: seconds(4) });
             // The machine does not wait for ever.
             node.run_for(seconds(6));
@@ -210,8 +210,8 @@ fn strike(node: &mut Node, blow: &Blow) {
                 node.reboot();
             }
         }
-        Blow::KillContainer => node.kill_container("a"),
-        Blow::Resize => node.edit(|pod| {
+        Disruption::KillContainer => node.kill_container("a"),
+        Disruption::Resize => node.edit(|pod| {
             let cpu = pod["metadata"]["generation"].to_string();
             pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": cpu}});
             if pod["spec"]["restartPolicy"] != "Never" {
@@ -219,10 +219,10 @@ fn strike(node: &mut Node, blow: &Blow) {
                 pod["spec"]["containers"][0]["resizePolicy"] = policy;
             }
         }),
-        Blow::Debug => node.edit(|pod| {
+        Disruption::Debug => node.edit(|pod| {
             pod["spec"]["ephemeralContainers"] = json!([{"name": "d", "image": "img:1"}]);
         }),
-        Blow::References => node.feed(PodEvent::ReferencesChanged),
+        Disruption::References => node.feed(PodEvent::ReferencesChanged),
     }
 }
 
@@ -304,7 +304,7 @@ proptest! {
         }
         node.run_until("the end", |node| node.phase().is_terminal());
         if node.status().reason.as_deref() == Some("Terminated") {
-            prop_assert!(blows.iter().any(|(_, blow)| matches!(blow, Blow::ShutDown)));
+            prop_assert!(blows.iter().any(|(_, blow)| matches!(blow, Disruption::ShutDown)));
             prop_assert_eq!(node.phase(), Phase::Failed);
             return Ok(());
         }

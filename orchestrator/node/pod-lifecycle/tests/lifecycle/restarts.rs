@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_pod_lifecycle::{Phase, PodEvent, Refusal};
+use podium_pod_lifecycle::{Phase, PodEvent, Rejection};
 use podium_types::kinds::core::pod::restart_delay::{FIRST, LONGEST};
 use serde_json::{Value, json};
 
-use super::runtime::{Behaviour, Node, Script, pod};
+use super::fake_runtime::{Behaviour, Node, Script, pod};
 
 const A_WHILE: Duration = Duration::from_secs(20);
 const DISRUPTED: &str = "DisruptionTarget TerminationByKubelet";
@@ -89,7 +89,7 @@ fn work_that_a_shutdown_cuts_short_runs_again_or_fails_as_disrupted() {
 #[test]
 fn evicted_pod_fails_and_is_disrupted_unless_it_broke_its_own_limit() {
     let evicted = |message: &str, is_heard| {
-        let verdict = Refusal { reason: "Evicted".to_owned(), message: message.to_owned() };
+        let verdict = Rejection { reason: "Evicted".to_owned(), message: message.to_owned() };
         let node = ended_by(PodEvent::Evicted(verdict), "Never", is_heard);
         assert_eq!(node.phase(), Phase::Failed);
         node.remarks()

@@ -5,7 +5,7 @@ use std::time::Duration;
 use podium_pod_lifecycle::Phase;
 use serde_json::json;
 
-use super::runtime::{Behaviour, Node, Script, pod};
+use super::fake_runtime::{Behaviour, Node, Script, pod};
 
 /// `proxy` is up after five seconds; `setup` then takes two; `logs` and `main` follow.
 fn started(policy: &str, behaviours: &[(&str, Behaviour)]) -> Node {

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
-use podium_init::recorder::kmsg::Line as Said;
-use podium_init::recorder::{self, Boot};
+use podium_init::flight_recorder::kmsg::Line as KmsgLine;
+use podium_init::flight_recorder::{self, RecordedBoot};
 use serde::{Deserialize, Serialize};
 
 use super::{BATCH_BYTES, BATCH_LINES, Batch, Kind, Line, Source};
@@ -14,7 +14,7 @@ use super::{BATCH_BYTES, BATCH_LINES, Batch, Kind, Line, Source};
 /// How far the recorder is read.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Mark {
+pub(super) struct Checkpoint {
     /// Its id; empty before the first line.
     boot: String,
     /// When that began, since 1970. Its lines have only the time since then.
@@ -27,14 +27,14 @@ pub(super) struct Mark {
     read_all: Vec<(u64, Option<SystemTime>)>,
 }
 
-impl Mark {
+impl Checkpoint {
     /// Adds what is new, up to half a batch. Who has no mark begins with the newest boot.
     pub(super) fn read(&mut self, root: &Path, batch: &mut Batch) {
         let files = files(root);
         if files == self.read_all {
             return;
         }
-        let mut boots = recorder::boots(root);
+        let mut boots = flight_recorder::boots(root);
         boots.retain(|boot| !boot.about.boot.is_empty());
         let own =
             boots.iter().position(|boot| boot.about.boot == self.boot || self.boot.is_empty());
@@ -45,13 +45,13 @@ impl Mark {
     }
 
     /// Says whether that was all of it.
-    fn read_boot(&mut self, boot: &Boot, batch: &mut Batch) -> bool {
+    fn read_boot(&mut self, boot: &RecordedBoot, batch: &mut Batch) -> bool {
         if boot.about.boot != self.boot {
             // The recorder begins some seconds after the kernel; for a boot that was not seen, that has to do.
             let origin = Duration::from_secs(boot.about.began);
             *self = Self { boot: boot.about.boot.clone(), origin, ..Self::default() };
         }
-        if let Some(origin) = this_origin().filter(|_| self.boot == recorder::this_boot()) {
+        if let Some(origin) = this_origin().filter(|_| self.boot == flight_recorder::this_boot()) {
             self.origin = origin;
         }
         let said = boot.lines();
@@ -75,7 +75,7 @@ impl Mark {
         end == said.len()
     }
 
-    fn line(&self, said: &Said) -> (&'static str, Line) {
+    fn line(&self, said: &KmsgLine) -> (&'static str, Line) {
         let of = |program| Some((program, said.text.strip_prefix(program)?.strip_prefix(": ")?));
         let (program, text) = of("init").or_else(|| of("node")).unwrap_or(("kernel", &said.text));
         let kind = match text.split(' ').next().filter(|_| program == "node") {
@@ -98,7 +98,7 @@ fn this_origin() -> Option<Duration> {
 
 fn files(root: &Path) -> Vec<(u64, Option<SystemTime>)> {
     let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
-    let boots = entries(root).filter(|boot| boot.file_name() != recorder::COPIES);
+    let boots = entries(root).filter(|boot| boot.file_name() != flight_recorder::COPIES);
     let files = boots.flat_map(|boot| entries(&boot.path())).filter_map(|it| it.metadata().ok());
     files.map(|file| (file.len(), file.modified().ok())).collect()
 }

@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::parts::{Log, Mark};
+use super::rotated_log::{Checkpoint, Log};
 use super::{BATCH_LINES, Batch, Container, Source};
-use crate::Folders;
+use crate::LogDirs;
 
 /// How far the logs of all pods are read.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Marks {
+pub(super) struct PodCheckpoints {
     /// By the pod's folder, and by `CONTAINER/ATTEMPT`.
-    open: BTreeMap<String, BTreeMap<String, Mark>>,
+    open: BTreeMap<String, BTreeMap<String, Checkpoint>>,
     /// The folders of deleted pods of which all is read.
     done: BTreeSet<String>,
     /// Who has filled the last batch. The next begins behind it: one that says much keeps nobody waiting.
@@ -27,11 +27,11 @@ pub(super) struct Marks {
     last: Option<Container>,
 }
 
-impl Marks {
+impl PodCheckpoints {
     /// Adds what is new, as far as there is room; says whether a pod is done with.
     pub(super) fn read(
         &mut self,
-        folders: &Folders,
+        folders: &LogDirs,
         excluded: &BTreeSet<String>,
         batch: &mut Batch,
     ) -> io::Result<bool> {

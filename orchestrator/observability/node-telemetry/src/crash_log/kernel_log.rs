@@ -2,7 +2,7 @@
 
 use std::io;
 
-use podium_init::recorder::kmsg::{Line, Reader};
+use podium_init::flight_recorder::kmsg::{Line, Reader};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 

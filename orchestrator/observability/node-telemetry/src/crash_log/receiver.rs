@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use podium_init::recorder::kmsg::Line;
-use podium_init::recorder::{About, Writer, note_end};
+use podium_init::flight_recorder::kmsg::Line;
+use podium_init::flight_recorder::{BootInfo, Writer, note_end};
 use podium_peer::frame::{self, FrameError};
 use podium_types::time::InstantExt as _;
-use podium_uplink::directory::Directory;
+use podium_uplink::machine_directory::MachineDirectory;
 use podium_uplink::worker::Session;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Boot, FRAME_BYTES, KEEPERS, Noted, PATIENCE, Said, keepers};
+use super::{Boot, FRAME_BYTES, KEEPERS, LogAck, LogMessage, PATIENCE, keepers};
 
 /// Enough to see a machine's death behind two attempts to start it again.
 const BOOTS: usize = 3;
@@ -26,23 +26,23 @@ const MACHINES_MAX: usize = 8;
 const BYTES_PER_SECOND: u32 = 64 * 1024;
 
 /// What this machine keeps of others.
-pub struct Copies {
+pub struct PeerLogs {
     /// This machine's name.
     pub name: String,
     /// A folder for each of the others.
     pub folder: PathBuf,
     /// All machines.
-    pub machines: watch::Receiver<Directory>,
+    pub machines: watch::Receiver<MachineDirectory>,
 }
 
-impl Copies {
+impl PeerLogs {
     /// Keeps what the machine of this name says, whose key has been checked, until its session ends.
     pub async fn serve(
         self: &Arc<Self>,
         mut session: impl Session,
         machine: &str,
     ) -> Result<(), FrameError> {
-        let Said::Boot(boot) = frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? else {
+        let LogMessage::Boot(boot) = frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? else {
             return Err(io::Error::other("it does not say which boot it is about").into());
         };
         let (me, of) = (Arc::clone(self), machine.to_owned());
@@ -51,15 +51,15 @@ impl Copies {
             let writer = match kept {
                 Ok(writer) => writer,
                 Err(error) => {
-                    let refused = Noted::Refused { why: error.to_string() };
+                    let refused = LogAck::Refused { why: error.to_string() };
                     return frame::say(&mut session, &refused, PATIENCE).await;
                 }
             };
-            let noted = Noted::Kept { until: writer.until() };
+            let noted = LogAck::Kept { until: writer.until() };
             frame::say(&mut session, &noted, PATIENCE).await?;
             // No time limit: a machine may have nothing to say for days.
             let said = frame::read(&mut session, FRAME_BYTES).await?;
-            let Said::Lines(lines) = postcard::from_bytes(&said)? else {
+            let LogMessage::Lines(lines) = postcard::from_bytes(&said)? else {
                 return Err(io::Error::other("it begins another boot").into());
             };
             let bytes = u32::try_from(said.len()).unwrap_or(u32::MAX);
@@ -80,7 +80,7 @@ impl Copies {
         }
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let Boot { id, version, kernel, .. } = boot;
-        Writer::begin(&root, &About { boot: id, version, kernel, began: now.as_secs() }, BOOTS)
+        Writer::begin(&root, &BootInfo { boot: id, version, kernel, began: now.as_secs() }, BOOTS)
     }
 
     /// Forgets a machine, if there are as many as may be.
@@ -97,7 +97,11 @@ impl Copies {
 }
 
 /// One that is gone, or else one that others are to keep.
-fn least_wanted<'a>(kept: &'a [String], me: &str, machines: &Directory) -> Option<&'a String> {
+fn least_wanted<'a>(
+    kept: &'a [String],
+    me: &str,
+    machines: &MachineDirectory,
+) -> Option<&'a String> {
     let is_there = |of: &&String| machines.contains_key(*of);
     let is_ours = |of: &&String| keepers(of, machines).take(KEEPERS).any(|keeper| keeper == me);
     kept.iter().filter(|of| !is_there(of) || !is_ours(of)).min_by_key(is_there)
@@ -122,12 +126,12 @@ async fn beside<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use podium_uplink::directory::Entry;
+    use podium_uplink::machine_directory::Entry;
 
     #[test]
     fn who_is_gone_or_kept_by_others_makes_room_first() {
         let entry = |name: &str| (name.to_owned(), Entry { key: vec![1], ..Entry::default() });
-        let machines: Directory = ["n1", "n2", "n3", "n4", "n5"].map(entry).into();
+        let machines: MachineDirectory = ["n1", "n2", "n3", "n4", "n5"].map(entry).into();
         let kept = |names: &[&str]| names.iter().copied().map(str::to_owned).collect::<Vec<_>>();
         // n4 keeps what n2 and n3 say.
         assert_eq!(least_wanted(&kept(&["n2", "n3"]), "n4", &machines), None);

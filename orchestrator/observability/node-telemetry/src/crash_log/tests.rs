@@ -2,15 +2,15 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 
-use podium_init::recorder::kmsg::Reader;
-use podium_uplink::directory::Entry;
+use podium_init::flight_recorder::kmsg::Reader;
+use podium_uplink::machine_directory::Entry;
 use tempfile::TempDir;
 use tokio::io::duplex;
 use tokio::task::JoinHandle;
 
 use super::*;
 
-fn machines(names: &[&str]) -> Directory {
+fn machines(names: &[&str]) -> MachineDirectory {
     let entry = |key: &[u8]| Entry { key: key.to_vec(), ..Entry::default() };
     names.iter().map(|name| ((*name).to_owned(), entry(name.as_bytes()))).collect()
 }
@@ -18,7 +18,7 @@ fn machines(names: &[&str]) -> Directory {
 #[test]
 fn each_machine_keeps_what_the_two_before_it_say() {
     let mut four = machines(&["n1", "n2", "n3", "n4"]);
-    let of = |name: &str, machines: &Directory| -> Vec<String> {
+    let of = |name: &str, machines: &MachineDirectory| -> Vec<String> {
         keepers(name, machines).take(KEEPERS).map(str::to_owned).collect()
     };
     assert_eq!(of("n1", &four), ["n2", "n3"]);
@@ -40,21 +40,21 @@ fn what_machines_say_to_each_other_stays_readable() {
     };
     let line = Line { at: Duration::new(3, 5), text: "hi".to_owned() };
     let said = [
-        (Said::Boot(boot), b"\x00\x01b\x050.2.0\x046.12\x01\x01a\x05panic".as_slice()),
-        (Said::Lines(vec![line]), b"\x01\x01\x03\x05\x02hi".as_slice()),
+        (LogMessage::Boot(boot), b"\x00\x01b\x050.2.0\x046.12\x01\x01a\x05panic".as_slice()),
+        (LogMessage::Lines(vec![line]), b"\x01\x01\x03\x05\x02hi".as_slice()),
     ];
     for (said, bytes) in said {
         assert_eq!(postcard::to_stdvec(&said).expect("bytes"), bytes);
-        assert_eq!(postcard::from_bytes::<Said>(bytes).expect("read"), said);
+        assert_eq!(postcard::from_bytes::<LogMessage>(bytes).expect("read"), said);
     }
     let noted = [
-        (Noted::Kept { until: None }, b"\x00\x00".as_slice()),
-        (Noted::Kept { until: Some(Duration::new(3, 5)) }, b"\x00\x01\x03\x05".as_slice()),
-        (Noted::Refused { why: "no".to_owned() }, b"\x01\x02no".as_slice()),
+        (LogAck::Kept { until: None }, b"\x00\x00".as_slice()),
+        (LogAck::Kept { until: Some(Duration::new(3, 5)) }, b"\x00\x01\x03\x05".as_slice()),
+        (LogAck::Refused { why: "no".to_owned() }, b"\x01\x02no".as_slice()),
     ];
     for (noted, bytes) in noted {
         assert_eq!(postcard::to_stdvec(&noted).expect("bytes"), bytes);
-        assert_eq!(postcard::from_bytes::<Noted>(bytes).expect("read"), noted);
+        assert_eq!(postcard::from_bytes::<LogAck>(bytes).expect("read"), noted);
     }
 }
 
@@ -86,16 +86,16 @@ impl Kernel {
     }
 }
 
-struct Keeper {
+struct TestReceiver {
     folder: TempDir,
-    copies: Arc<Copies>,
+    copies: Arc<PeerLogs>,
 }
 
-impl Keeper {
-    fn new(machines: Directory) -> Self {
+impl TestReceiver {
+    fn new(machines: MachineDirectory) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let (_, machines) = watch::channel(machines);
-        let copies = Copies { name: "n2".to_owned(), folder: folder.path().to_owned(), machines };
+        let copies = PeerLogs { name: "n2".to_owned(), folder: folder.path().to_owned(), machines };
         Self { folder, copies: Arc::new(copies) }
     }
 
@@ -116,8 +116,9 @@ impl Keeper {
     async fn has(&self, count: usize) -> Vec<String> {
         let known = async {
             loop {
-                let boots = recorder::boots(&self.folder.path().join("n1"));
-                let lines = boots.first().map(recorder::Boot::lines).unwrap_or_default();
+                let boots = flight_recorder::boots(&self.folder.path().join("n1"));
+                let lines =
+                    boots.first().map(flight_recorder::RecordedBoot::lines).unwrap_or_default();
                 if lines.len() >= count {
                     return lines.into_iter().map(|line| line.text).collect();
                 }
@@ -134,7 +135,7 @@ fn boot(id: &str) -> Boot {
 
 #[tokio::test]
 async fn what_is_said_is_kept_once_however_often_the_session_breaks() {
-    let (keeper, mut kernel) = (Keeper::new(machines(&["n1", "n2"])), Kernel::default());
+    let (keeper, mut kernel) = (TestReceiver::new(machines(&["n1", "n2"])), Kernel::default());
     kernel.say("one");
     kernel.say("two");
     let session = keeper.hears("n1", boot("a"), kernel.log());
@@ -154,7 +155,7 @@ async fn what_is_said_is_kept_once_however_often_the_session_breaks() {
     let session = keeper.hears("n1", Boot { before, ..boot("b") }, kernel.log());
     let ended = async {
         loop {
-            let boots = recorder::boots(&keeper.folder.path().join("n1"));
+            let boots = flight_recorder::boots(&keeper.folder.path().join("n1"));
             if let [new, old] = boots.as_slice() {
                 return (new.about.boot.clone(), old.cause());
             }
@@ -168,7 +169,7 @@ async fn what_is_said_is_kept_once_however_often_the_session_breaks() {
 
 #[tokio::test]
 async fn who_cannot_keep_it_says_so() {
-    let (keeper, mut kernel) = (Keeper::new(machines(&["n1", "n2"])), Kernel::default());
+    let (keeper, mut kernel) = (TestReceiver::new(machines(&["n1", "n2"])), Kernel::default());
     std::fs::write(keeper.folder.path().join("n1"), "in the way").expect("a file");
     let told = keeper.hears("n1", boot("a"), kernel.log());
     let why = told.await.expect("it ends").expect("an answer");
@@ -178,7 +179,7 @@ async fn who_cannot_keep_it_says_so() {
 #[test]
 fn peer_record_format_matches_its_fixtures() {
     podium_formats::Format::new("peer-record", 1)
-        .postcard::<Said>("request")
-        .postcard::<Noted>("response")
+        .postcard::<LogMessage>("request")
+        .postcard::<LogAck>("response")
         .check();
 }

@@ -2,13 +2,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use podium_api::Pipeline;
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::http::Server;
 use podium_api::pipeline::Config;
-use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::streams::NoPodStreams;
 use podium_controllers::driver::Backlog;
-use podium_exporter::{Folders, Tallies};
-use podium_leader::Attempts;
+use podium_exporter::{LogDirs, StatsByReceiver};
+use podium_leader::SchedulingAttempts;
 use podium_store::{
     EphemeralStore, HistoryLimits, Operation, StoreHandle, Transaction, TransactionId,
 };
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::voter::VoterMetrics;
 use super::*;
-use crate::export::Known;
+use crate::export::ClusterView;
 
 const DASHBOARD: &str = include_str!("../../../../../examples/monitoring/dashboard.json");
 
@@ -36,16 +36,16 @@ async fn of_voter(store: &Arc<dyn StoreHandle>, metrics: Arc<VoterMetrics>) -> S
 async fn all_pages() -> Vec<(&'static str, String)> {
     let store = store();
     let (pods, deleted_pods, recorder, bookmarks) = Default::default();
-    let shipper = Arc::new(Shipper {
+    let shipper = Arc::new(Exporter {
         node: "n1".to_owned(),
-        folders: Folders { pods, deleted_pods, recorder, bookmarks },
+        folders: LogDirs { pods, deleted_pods, recorder, bookmarks },
         own_authorities: String::new(),
-        cluster: Arc::new(Known(Arc::clone(&store))),
+        cluster: Arc::new(ClusterView(Arc::clone(&store))),
         spans: Arc::default(),
-        tallies: Tallies::default(),
+        tallies: StatsByReceiver::default(),
     });
-    let census = Box::new(Census::default);
-    let pages = Arc::new(Pages {
+    let census = Box::new(PodInventory::default);
+    let pages = Arc::new(MetricsEndpoints {
         census,
         dns: Arc::default(),
         shipper,
@@ -54,10 +54,10 @@ async fn all_pages() -> Vec<(&'static str, String)> {
     });
     let mut all = vec![("apiserver", of_voter(&store, VoterMetrics::start(store.clone())).await)];
     for (job, page) in [
-        ("kubelet", MetricsPage::Agent),
-        ("kubelet", MetricsPage::Containers),
-        ("node-exporter", MetricsPage::Machine),
-        ("coredns", MetricsPage::Names),
+        ("kubelet", MetricsEndpoint::Agent),
+        ("kubelet", MetricsEndpoint::Containers),
+        ("node-exporter", MetricsEndpoint::Machine),
+        ("coredns", MetricsEndpoint::Names),
     ] {
         all.push((job, Arc::clone(&pages).text(page).await.expect("a page")));
     }
@@ -107,7 +107,7 @@ async fn the_leader_tells_which_pods_wait_for_its_scheduler_and_what_that_has_tr
     store.transact(all).await.expect("committed");
     let (metrics, time) = (VoterMetrics::start(store.clone()), Duration::from_secs(1));
     metrics.backlog(Backlog { keys: 7, pods: [1, 0, 2], behind: time * 9, untold: 0 });
-    metrics.scheduled(Attempts { scheduled: 3, unschedulable: 2, failed: 0, time });
+    metrics.scheduled(SchedulingAttempts { scheduled: 3, unschedulable: 2, failed: 0, time });
     let text = of_voter(&store, metrics).await;
     for line in [
         "podium_controllers_behind_seconds 9",

@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 
 use podium_controllers::scheduler::filter;
 use podium_store::View;
-use podium_telemetry::Page;
+use podium_telemetry::Exposition;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
-use podium_types::kinds::podium::replicated_volume::standing::Standing;
+use podium_types::kinds::podium::replicated_volume::health::VolumeHealth;
 
-const STATES: [(Standing, &str); 3] = [
-    (Standing::Protected, "protected"),
-    (Standing::Degraded, "degraded"),
-    (Standing::Closed, "closed"),
+const STATES: [(VolumeHealth, &str); 3] = [
+    (VolumeHealth::Protected, "protected"),
+    (VolumeHealth::Degraded, "degraded"),
+    (VolumeHealth::Closed, "closed"),
 ];
 
 /// All are zero on a voter that does not lead, so that a sum over all voters is right.
-pub(super) fn write(page: &mut Page, state: &View, leads: bool) {
+pub(super) fn write(page: &mut Exposition, state: &View, leads: bool) {
     let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
     let stored = state.range(&prefix).take_while(|_| leads);
     let volumes =
@@ -35,7 +35,7 @@ pub(super) fn write(page: &mut Page, state: &View, leads: bool) {
             behind =
                 behind.saturating_add(volume.status.copy(copy.id).lag.bytes.unwrap_or_default());
         }
-        standings.push(Standing::of(&volume, |node| ready.get(node) == Some(&true)));
+        standings.push(VolumeHealth::of(&volume, |node| ready.get(node) == Some(&true)));
     }
     page.gauge("podium_replicated_volumes", "Volumes with all, fewer or no copies in sync.");
     for (standing, state) in STATES {

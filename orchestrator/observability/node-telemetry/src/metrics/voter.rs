@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use podium_api::http::MoreMetrics;
+use podium_api::http::ExtraMetrics;
 use podium_controllers::driver::Backlog;
-use podium_leader::Attempts;
+use podium_leader::SchedulingAttempts;
 use podium_store::{StoreHandle, View};
-use podium_telemetry::{Histogram, Page};
+use podium_telemetry::{Exposition, Histogram};
 
 /// Between two looks at an election, which is mostly over by the first.
 const ELECTION: Duration = Duration::from_millis(200);
@@ -48,7 +48,10 @@ impl VoterMetrics {
         metrics
     }
 
-    pub fn scheduled(&self, Attempts { scheduled, unschedulable, failed, time }: Attempts) {
+    pub fn scheduled(
+        &self,
+        SchedulingAttempts { scheduled, unschedulable, failed, time }: SchedulingAttempts,
+    ) {
         let mut counts = self.counts();
         for (times, pods) in counts.attempts.iter_mut().zip([scheduled, unschedulable, failed]) {
             times.note(time, u32::try_from(pods).unwrap_or(u32::MAX));
@@ -75,8 +78,8 @@ impl VoterMetrics {
     }
 }
 
-impl MoreMetrics for VoterMetrics {
-    fn write(&self, page: &mut Page, state: &View) {
+impl ExtraMetrics for VoterMetrics {
+    fn write(&self, page: &mut Exposition, state: &View) {
         podium_backup_service::write_metrics(page, state);
         self.look_for_leader();
         let Counts { attempts, leaders, backlog, .. } = *self.counts();

@@ -1,7 +1,7 @@
 //! Links (proc_net(5)) and disks (the kernel's `admin-guide/iostats`).
 
 use super::numbers;
-use crate::Page;
+use crate::Exposition;
 
 /// Sectors have this size there, whatever the disk's are.
 const SECTOR_BYTES: f64 = 512.0;
@@ -24,7 +24,7 @@ pub(crate) fn links(text: &str) -> Vec<(&str, Vec<f64>)> {
     all.map(|(name, columns)| (name.trim(), numbers(columns).collect())).collect()
 }
 
-pub(super) fn network(page: &mut Page, text: &str) {
+pub(super) fn network(page: &mut Exposition, text: &str) {
     let links = links(text);
     for (way, first) in [("receive", 0), ("transmit", 8)] {
         for (column, what) in (first..).zip(["bytes", "packets", "errs", "drop"]) {
@@ -36,7 +36,7 @@ pub(super) fn network(page: &mut Page, text: &str) {
     }
 }
 
-pub(super) fn disks(page: &mut Page, text: &str) {
+pub(super) fn disks(page: &mut Exposition, text: &str) {
     let rows: Vec<Vec<&str>> =
         text.lines().map(|line| line.split_whitespace().skip(2).collect()).collect();
     let names: Vec<&str> = rows.iter().filter_map(|row| row.first().copied()).collect();

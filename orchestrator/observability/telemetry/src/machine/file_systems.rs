@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use rustix::fs::{StatVfs, statvfs};
 
-use crate::Page;
+use crate::Exposition;
 
 /// The name behind `node_filesystem_`, and where the value is.
-type Family = (&'static str, fn(&StatVfs) -> u64, &'static str);
+type MetricFamily = (&'static str, fn(&StatVfs) -> u64, &'static str);
 
-const FAMILIES: [Family; 5] = [
+const FAMILIES: [MetricFamily; 5] = [
     ("size_bytes", |it| it.f_blocks.saturating_mul(it.f_frsize), "Its size."),
     ("free_bytes", |it| it.f_bfree.saturating_mul(it.f_frsize), "What is not used."),
     ("avail_bytes", |it| it.f_bavail.saturating_mul(it.f_frsize), "The same without its reserve."),
@@ -17,7 +17,7 @@ const FAMILIES: [Family; 5] = [
     ("files_free", |it| it.f_ffree, "Those that are not used."),
 ];
 
-pub(super) fn write(page: &mut Page, mounts: &str) {
+pub(super) fn write(page: &mut Exposition, mounts: &str) {
     let (mut devices, mut all) = (BTreeSet::new(), Vec::new());
     for line in mounts.lines() {
         let fields: Vec<&str> = line.split(' ').collect();

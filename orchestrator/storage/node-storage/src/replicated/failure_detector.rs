@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use podium_announce::standing::silence_of_most;
+use podium_announce::quorum_contact::silence_of_most;
 use podium_api::client::SharedClient;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
@@ -12,8 +12,8 @@ use podium_types::kind::resources;
 use podium_types::kinds::core::namespace::{NODE_EVICTION_SECONDS, parse_eviction_delay};
 use podium_types::namespace::SYSTEM;
 use podium_types::object::{annotation, list_at};
-use podium_uplink::directory::Directory;
-use podium_uplink::heartbeat::Board;
+use podium_uplink::heartbeat::HeartbeatTable;
+use podium_uplink::machine_directory::MachineDirectory;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -24,27 +24,27 @@ const ASK: Duration = Duration::from_secs(5);
 const BELIEVE: Duration = Duration::from_secs(20);
 
 /// See the module.
-pub struct Absence {
+pub struct Reachability {
     state: Arc<dyn StoreHandle>,
     client: SharedClient,
-    directory: watch::Receiver<Directory>,
+    directory: watch::Receiver<MachineDirectory>,
     /// Of the node's heart, once that beats.
-    board: Arc<OnceLock<(Arc<Board>, Instant)>>,
-    others: Mutex<BTreeMap<String, Other>>,
+    board: Arc<OnceLock<(Arc<HeartbeatTable>, Instant)>>,
+    others: Mutex<BTreeMap<String, PeerState>>,
 }
 
-struct Other {
+struct PeerState {
     asked_at: Instant,
     /// When it was last said to be away, unless it was said to be there since.
     away_at: Option<Instant>,
 }
 
-impl Absence {
+impl Reachability {
     pub fn new(
         state: Arc<dyn StoreHandle>,
         client: SharedClient,
-        directory: watch::Receiver<Directory>,
-        board: Arc<OnceLock<(Arc<Board>, Instant)>>,
+        directory: watch::Receiver<MachineDirectory>,
+        board: Arc<OnceLock<(Arc<HeartbeatTable>, Instant)>>,
     ) -> Self {
         Self { state, client, directory, board, others: Mutex::default() }
     }
@@ -76,7 +76,7 @@ impl Absence {
         others.retain(|_, other| other.asked_at.elapsed() < BELIEVE);
         let away_at = others.get(node).and_then(|other| other.away_at);
         if others.get(node).is_none_or(|other| other.asked_at.elapsed() >= ASK) {
-            others.insert(node.to_owned(), Other { asked_at: Instant::now(), away_at });
+            others.insert(node.to_owned(), PeerState { asked_at: Instant::now(), away_at });
             tokio::spawn(Arc::clone(self).ask(node.to_owned()));
         }
         away_at.is_some_and(|at| at.elapsed() < BELIEVE)
@@ -93,7 +93,7 @@ impl Absence {
         }
     }
 
-    fn others(&self) -> MutexGuard<'_, BTreeMap<String, Other>> {
+    fn others(&self) -> MutexGuard<'_, BTreeMap<String, PeerState>> {
         // No holder of the lock can leave it half changed.
         self.others.lock().unwrap_or_else(PoisonError::into_inner)
     }

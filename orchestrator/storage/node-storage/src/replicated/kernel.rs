@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use podium_agent::DriverError;
-use podium_disks::Order;
-use podium_disks::mirror::{self, MODULES, Mirror, Place, Resync};
-use podium_replicated_volumes::{GateWork, Leg, LegState, Observed, Open, Work};
+use podium_disks::FileSpec;
+use podium_disks::replicated::{self, MODULES, MirroredVolume, ReplicaLocation, Resync};
+use podium_replicated_volumes::{
+    DiskOperation, IoHoldOperation, ObservedVolume, OpenVolume, RaidMember, RaidMemberState,
+};
 use podium_types::kinds::podium::replicated_volume::{CopyOffer, REPLICATED_DRIVER};
 
 use super::Replicator;
@@ -21,76 +23,86 @@ const SEED_STEP: Duration = Duration::from_millis(500);
 
 /// How pods are to have the volume.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Mounting {
+pub(super) struct MountOptions {
     pub(super) block: bool,
     pub(super) options: Vec<String>,
 }
 
 impl Replicator {
-    pub(super) fn observe(&self, handle: &str) -> Result<Observed, DriverError> {
+    pub(super) fn observe(&self, handle: &str) -> Result<ObservedVolume, DriverError> {
         let seen = self.disks.mirror(handle).and_then(|it| it.observe()).map_err(told)?;
-        let open = seen.open.map(|open| Open {
+        let open = seen.open.map(|open| OpenVolume {
             width: open.width as usize,
             bytes: open.bytes,
             mounted: open.mounted || Path::new(GIVEN).join(handle).exists(),
             legs: open.legs.into_iter().map(|(id, it)| (id, leg(it))).collect(),
         });
-        Ok(Observed { bytes: seen.bytes, offer: seen.offer, open })
+        Ok(ObservedVolume { bytes: seen.bytes, offer: seen.offer, open })
     }
 
-    /// Of [`Work::Mount`] it gives the folder or the device.
+    /// Of [`DiskOperation::Mount`] it gives the folder or the device.
     pub(super) fn work(
         &self,
         handle: &str,
-        work: &Work,
-        mounting: &Mounting,
+        work: &DiskOperation,
+        mounting: &MountOptions,
     ) -> Result<Option<PathBuf>, DriverError> {
         let (disks, mirror) = (&self.disks, self.disks.mirror(handle).map_err(told)?);
-        if matches!(work, Work::Offer | Work::Open { .. }) {
+        if matches!(work, DiskOperation::Offer | DiskOperation::Open { .. }) {
             MODULES.into_iter().try_for_each(need_module)?;
         }
-        if matches!(work, Work::Open { .. } | Work::Unmount | Work::Close) {
+        if matches!(
+            work,
+            DiskOperation::Open { .. } | DiskOperation::Unmount | DiskOperation::Close
+        ) {
             take_back(handle)?;
         }
         let (name, disk, source) = (handle, "", "");
         let plain =
-            Order { name, bytes: 0, block: false, snapshot: false, copy: false, disk, source };
+            FileSpec { name, bytes: 0, block: false, snapshot: false, copy: false, disk, source };
         let done = match work {
-            Work::Make { bytes, block, disk, source } => {
+            DiskOperation::Make { bytes, block, disk, source } => {
                 let (bytes, block) = (*bytes, *block);
-                disks.make(&Order { bytes, block, copy: true, disk, source, ..plain }).map(drop)
+                disks.make(&FileSpec { bytes, block, copy: true, disk, source, ..plain }).map(drop)
             }
-            Work::CopyOut { name, block } => disks
-                .make(&Order { name, block: *block, snapshot: true, source: handle, ..plain })
+            DiskOperation::CopyOut { name, block } => disks
+                .make(&FileSpec { name, block: *block, snapshot: true, source: handle, ..plain })
                 .map(drop),
-            Work::Enlarge(bytes) => disks.grow(handle, *bytes).map(drop),
-            Work::Erase => disks.erase(handle),
-            Work::Offer => mirror.offer(self.address, &secret()?),
-            Work::Fence => mirror.fence(),
-            Work::Open { own, width } => mirror.open(*own, *width as u32),
-            Work::Join { leg, offer, whole } => {
-                let place = offer.as_ref().map_or(Ok(Place::Own), |offer| self.place(offer))?;
+            DiskOperation::Enlarge(bytes) => disks.grow(handle, *bytes).map(drop),
+            DiskOperation::Erase => disks.erase(handle),
+            DiskOperation::Offer => mirror.offer(self.address, &secret()?),
+            DiskOperation::Fence => mirror.fence(),
+            DiskOperation::Open { own, width } => mirror.open(*own, *width as u32),
+            DiskOperation::Join { leg, offer, whole } => {
+                let place =
+                    offer.as_ref().map_or(Ok(ReplicaLocation::Own), |offer| self.place(offer))?;
                 mirror.join(*leg, &place, if *whole { Resync::Whole } else { Resync::Partial })
             }
-            Work::Seed(leg) => mirror.seed(*leg, SEED_STEP),
-            Work::SetWidth(width) => mirror.set_width(*width as u32),
-            Work::Grow(bytes) => mirror.grow(*bytes),
-            Work::Freeze => mirror.freeze(),
-            Work::Thaw => mirror.thaw(),
-            Work::Mount => return give(&mirror, handle, mounting).map(Some),
-            Work::Unmount => mirror.unmount(),
-            Work::Close => mirror.close(),
+            DiskOperation::Seed(leg) => mirror.seed(*leg, SEED_STEP),
+            DiskOperation::SetWidth(width) => mirror.set_width(*width as u32),
+            DiskOperation::Grow(bytes) => mirror.grow(*bytes),
+            DiskOperation::Freeze => mirror.freeze(),
+            DiskOperation::Thaw => mirror.thaw(),
+            DiskOperation::Mount => return give(&mirror, handle, mounting).map(Some),
+            DiskOperation::Unmount => mirror.unmount(),
+            DiskOperation::Close => mirror.close(),
         };
         done.map(|()| None).map_err(told)
     }
 
-    pub(super) fn work_on_gate(&self, handle: &str, work: &GateWork) -> Result<(), DriverError> {
+    pub(super) fn work_on_gate(
+        &self,
+        handle: &str,
+        work: &IoHoldOperation,
+    ) -> Result<(), DriverError> {
         let mirror = self.disks.mirror(handle).map_err(told)?;
         match work {
-            GateWork::Heal(leg, offer) => mirror.heal(*leg, &self.place(offer)?).map_err(told),
-            GateWork::GiveUp(leg) => mirror.give_up(*leg).map_err(told),
-            GateWork::Abandon => mirror.abandon().map_err(told),
-            GateWork::Kill(why) => {
+            IoHoldOperation::Heal(leg, offer) => {
+                mirror.heal(*leg, &self.place(offer)?).map_err(told)
+            }
+            IoHoldOperation::GiveUp(leg) => mirror.give_up(*leg).map_err(told),
+            IoHoldOperation::Abandon => mirror.abandon().map_err(told),
+            IoHoldOperation::Kill(why) => {
                 let agent = self.agent.get();
                 let agent =
                     agent.ok_or_else(|| DriverError("the agent has not started".to_owned()))?;
@@ -99,23 +111,31 @@ impl Replicator {
         }
     }
 
-    fn place(&self, offer: &CopyOffer) -> Result<Place, DriverError> {
+    fn place(&self, offer: &CopyOffer) -> Result<ReplicaLocation, DriverError> {
         let address = offer.address.parse();
         let address =
             address.map_err(|_| DriverError(format!("{:?} is no address", offer.address)))?;
-        Ok(Place::Offered { address, offer: offer.name.clone(), patience: self.timings.silence })
+        Ok(ReplicaLocation::Offered {
+            address,
+            offer: offer.name.clone(),
+            patience: self.timings.silence,
+        })
     }
 }
 
-fn leg(leg: mirror::Leg) -> Leg {
+fn leg(leg: replicated::RaidMember) -> RaidMember {
     let state = match leg.state {
-        mirror::LegState::Held => LegState::Held,
-        mirror::LegState::Syncing { left_bytes } => LegState::Syncing { left_bytes },
-        mirror::LegState::Seeding { left_bytes } => LegState::Seeding { left_bytes },
-        mirror::LegState::InSync => LegState::InSync,
-        mirror::LegState::Failed => LegState::Failed,
+        replicated::RaidMemberState::Held => RaidMemberState::Held,
+        replicated::RaidMemberState::Syncing { left_bytes } => {
+            RaidMemberState::Syncing { left_bytes }
+        }
+        replicated::RaidMemberState::Seeding { left_bytes } => {
+            RaidMemberState::Seeding { left_bytes }
+        }
+        replicated::RaidMemberState::InSync => RaidMemberState::InSync,
+        replicated::RaidMemberState::Failed => RaidMemberState::Failed,
     };
-    Leg { offer: leg.offer, connected: leg.connected, state }
+    RaidMember { offer: leg.offer, connected: leg.connected, state }
 }
 
 /// The name of an offer, which is all that lets anybody in.
@@ -126,7 +146,11 @@ fn secret() -> Result<String, DriverError> {
     Ok(format!("{:032x}", u128::from_le_bytes(random)))
 }
 
-fn give(mirror: &Mirror<'_>, handle: &str, mounting: &Mounting) -> Result<PathBuf, DriverError> {
+fn give(
+    mirror: &MirroredVolume<'_>,
+    handle: &str,
+    mounting: &MountOptions,
+) -> Result<PathBuf, DriverError> {
     if !mounting.block {
         return mirror.mount(&mounting.options).map_err(told);
     }

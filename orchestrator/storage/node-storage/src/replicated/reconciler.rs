@@ -9,7 +9,10 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use podium_agent::DriverError;
-use podium_replicated_volumes::{Call, GateWork, Keeper, Plan, Record, Surroundings, Wish, Work};
+use podium_replicated_volumes::{
+    ClusterView, DiskOperation, IoHoldOperation, MountRequest, Plan, Record, StoreCall,
+    VolumeReconciler,
+};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::time::InstantExt as _;
@@ -21,7 +24,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::Replicator;
-use super::kernel::Mounting;
+use super::kernel::MountOptions;
 
 /// A call of the agent is told after this why it has to wait, and comes again: having looked anew whether the node may have the volume.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -29,36 +32,36 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// What a task is told.
-pub enum Word {
+pub enum TaskMessage {
     /// The node's part of the state may have something else of the volume.
     Changed,
-    Wish(Wish, Caller),
+    Wish(MountRequest, MountWaiter),
 }
 
 /// Who waits for a wish.
-pub struct Caller {
+pub struct MountWaiter {
     pub(super) block: bool,
     pub(super) options: Vec<String>,
     pub(super) answer: std::sync::mpsc::Sender<Result<PathBuf, DriverError>>,
 }
 
 /// What has ended.
-enum End {
+enum Completion {
     /// Nothing if it is not known what the store has.
     Call(Option<Option<Record>>),
-    Work(Work, Result<Option<PathBuf>, DriverError>),
-    Gate(GateWork, Result<(), DriverError>),
+    Work(DiskOperation, Result<Option<PathBuf>, DriverError>),
+    Gate(IoHoldOperation, Result<(), DriverError>),
 }
 
 /// See the module.
 pub(super) struct Task {
     shared: Arc<Replicator>,
     handle: Arc<str>,
-    keeper: Keeper,
+    keeper: VolumeReconciler,
     began: Instant,
-    under_way: FuturesUnordered<BoxFuture<'static, End>>,
+    under_way: FuturesUnordered<BoxFuture<'static, Completion>>,
     /// With the end of its patience.
-    caller: Option<(Caller, Instant)>,
+    caller: Option<(MountWaiter, Instant)>,
     /// What was last mounted for pods.
     mounted: PathBuf,
     /// The last failure that was logged; what fails is tried again and again.
@@ -68,7 +71,7 @@ pub(super) struct Task {
 impl Task {
     pub(super) fn new(shared: Arc<Replicator>, handle: &str) -> Self {
         Self {
-            keeper: Keeper::new(shared.own.clone(), shared.timings),
+            keeper: VolumeReconciler::new(shared.own.clone(), shared.timings),
             shared,
             handle: handle.into(),
             began: Instant::now(),
@@ -79,7 +82,7 @@ impl Task {
         }
     }
 
-    pub(super) async fn run(mut self, mut words: UnboundedReceiver<Word>) {
+    pub(super) async fn run(mut self, mut words: UnboundedReceiver<TaskMessage>) {
         loop {
             while let Ok(word) = words.try_recv() {
                 self.hear(word);
@@ -98,15 +101,15 @@ impl Task {
     }
 
     /// Leaves the table, unless a word has come.
-    fn retire(&self, words: &UnboundedReceiver<Word>) -> bool {
+    fn retire(&self, words: &UnboundedReceiver<TaskMessage>) -> bool {
         let mut tasks = self.shared.tasks();
         words.is_empty() && tasks.remove(&*self.handle).is_some()
     }
 
-    fn hear(&mut self, word: Word) {
+    fn hear(&mut self, word: TaskMessage) {
         match word {
-            Word::Changed => self.keeper.hear(self.shared.local(&self.handle)),
-            Word::Wish(wish, caller) => {
+            TaskMessage::Changed => self.keeper.hear(self.shared.local(&self.handle)),
+            TaskMessage::Wish(wish, caller) => {
                 self.keeper.wish(Some(wish));
                 self.caller = Some((caller, Instant::now().saturating_add(PATIENCE)));
             }
@@ -128,7 +131,7 @@ impl Task {
         let patience = self.shared.timings.patience.saturating_add(absence.eviction_grace());
         self.keeper.set_patience(patience);
         let is_away = |node: &str| absence.is_away(node);
-        let around = Surroundings { is_cut_off: &|| absence.is_cut_off(), is_away: &is_away };
+        let around = ClusterView { is_cut_off: &|| absence.is_cut_off(), is_away: &is_away };
         let now = Now { monotonic: self.began.elapsed(), wall: Timestamp::now() };
         let plan = self.keeper.plan(&seen, around, now);
         self.begin(plan)
@@ -140,40 +143,41 @@ impl Task {
             let (shared, handle) = share();
             self.under_way.push(Box::pin(async move {
                 let answer = tokio::time::timeout(shared.timings.call, shared.call(&handle, call));
-                End::Call(answer.await.ok().flatten())
+                Completion::Call(answer.await.ok().flatten())
             }));
         }
         if let Some(work) = work {
             let ((shared, handle), given) = (share(), work.clone());
-            let mounting = self.caller.as_ref().map_or_else(Mounting::default, |(caller, _)| {
-                Mounting { block: caller.block, options: caller.options.clone() }
-            });
+            let mounting =
+                self.caller.as_ref().map_or_else(MountOptions::default, |(caller, _)| {
+                    MountOptions { block: caller.block, options: caller.options.clone() }
+                });
             let outcome = apart(move || shared.work(&handle, &given, &mounting));
-            self.under_way.push(outcome.map(|outcome| End::Work(work, outcome)).boxed());
+            self.under_way.push(outcome.map(|outcome| Completion::Work(work, outcome)).boxed());
         }
         if let Some(work) = gate {
             let ((shared, handle), given) = (share(), work.clone());
             let outcome = apart(move || shared.work_on_gate(&handle, &given));
-            self.under_way.push(outcome.map(|outcome| End::Gate(work, outcome)).boxed());
+            self.under_way.push(outcome.map(|outcome| Completion::Gate(work, outcome)).boxed());
         }
         pause
     }
 
-    fn note(&mut self, end: End) {
+    fn note(&mut self, end: Completion) {
         let now = self.began.elapsed();
         match end {
-            End::Call(Some(record)) => self.keeper.answered(record, now),
-            End::Call(None) => self.keeper.unanswered(now),
+            Completion::Call(Some(record)) => self.keeper.answered(record, now),
+            Completion::Call(None) => self.keeper.unanswered(now),
             // A rebuild has too many steps to log; its progress is in the volume's status.
-            End::Work(Work::Seed(_), Ok(_)) => self.keeper.worked(Ok(()), now),
-            End::Work(work, outcome) => {
+            Completion::Work(DiskOperation::Seed(_), Ok(_)) => self.keeper.worked(Ok(()), now),
+            Completion::Work(work, outcome) => {
                 self.log(&work.to_string(), outcome.as_ref().err());
                 if let Ok(Some(path)) = &outcome {
                     self.mounted.clone_from(path);
                 }
                 self.keeper.worked(outcome.map(drop).map_err(|error| error.0), now);
             }
-            End::Gate(work, outcome) => {
+            Completion::Gate(work, outcome) => {
                 self.log(&work.to_string(), outcome.as_ref().err());
                 self.keeper.gate_worked(outcome.is_ok(), now);
             }
@@ -222,9 +226,9 @@ impl Replicator {
     }
 
     /// Gives what the store has after the call, if that is known.
-    async fn call(&self, handle: &str, call: Call) -> Option<Option<Record>> {
+    async fn call(&self, handle: &str, call: StoreCall) -> Option<Option<Record>> {
         let key = key(handle);
-        if let Call::Commit(Record { revision, volume }, status) = call {
+        if let StoreCall::Commit(Record { revision, volume }, status) = call {
             let mut object = json!({
                 "apiVersion": "podium.dev/v1", "kind": "ReplicatedVolume",
                 "metadata": volume.metadata, "spec": volume.spec, "status": status,

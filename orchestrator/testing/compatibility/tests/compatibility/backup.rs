@@ -7,7 +7,7 @@ use futures::TryStreamExt as _;
 use podium_backup::archive::Archive;
 use podium_backup::{Key, Reader};
 use podium_compatibility::Fixture;
-use podium_disks::Order;
+use podium_disks::FileSpec;
 use serde_json::Value;
 
 use crate::store::storage_key;
@@ -42,7 +42,7 @@ async fn backup_has_reported_objects_and_volume_data() {
                 root.volumes.iter().find(|it| reported["handle"] == it.handle).expect(name);
             let parts: Vec<_> =
                 reader.parts(volume).try_collect().await.expect("the chunks decode");
-            let order = Order { name, bytes: volume.bytes, ..Order::default() };
+            let order = FileSpec { name, bytes: volume.bytes, ..FileSpec::default() };
             volumes.disks.fill(&order, parts.into_iter().map(Ok)).expect("the volume is restored");
             assert_eq!(volumes.read_data(name), string(&reported["data"]));
         }

@@ -4,7 +4,7 @@ use std::fs;
 
 use podium_compatibility::Fixture;
 use podium_images::{Config, Images, Reference};
-use podium_init::recorder;
+use podium_init::flight_recorder;
 use podium_pod_lifecycle::PodRecord;
 use podium_shim_protocol::record;
 use serde_json::json;
@@ -59,7 +59,7 @@ async fn stored_image_is_usable_without_a_pull() {
 #[test]
 fn flight_recorder_has_reported_log() {
     for fixture in Fixture::full() {
-        let boots = recorder::boots(&fixture.path("recorder"));
+        let boots = flight_recorder::boots(&fixture.path("recorder"));
         let machine = &fixture.report["objects"]["/apis/podium.dev/v1/machines/n1"];
         assert_eq!(machine["status"]["version"], boots[0].about.version);
         assert!(boots[0].cause().contains("power button"), "{}", boots[0].cause());

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use podium_compatibility::Fixture;
-use podium_disks::{Disks, Layout, Order};
+use podium_disks::{Disks, FileSpec, Layout};
 
 use crate::string;
 
@@ -61,7 +61,7 @@ fn volume_replica_has_pod_data() {
         let (volumes, reported) =
             (Volumes::open(&fixture), &fixture.report["volumes"]["replicated"]);
         let order =
-            Order { name: "clone", source: string(&reported["handle"]), ..Order::default() };
+            FileSpec { name: "clone", source: string(&reported["handle"]), ..FileSpec::default() };
         volumes.disks.make(&order).expect("the replica is cloned");
         assert_eq!(volumes.read_data("clone"), string(&reported["data"]));
     }

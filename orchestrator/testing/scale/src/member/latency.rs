@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use podium_api::client::Refusal;
+use podium_api::client::ApiError;
 use podium_scale::client::Client;
 use podium_scale::workload::NAMESPACE;
 use podium_types::Step;
@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(25);
 /// Creates ConfigMaps until it is told to stop.
 pub(crate) struct Probe {
     stop: oneshot::Sender<()>,
-    times: JoinHandle<Vec<Result<Duration, Refusal>>>,
+    times: JoinHandle<Vec<Result<Duration, ApiError>>>,
 }
 
 /// How long it took to create them.
@@ -45,12 +45,12 @@ impl Probe {
     pub(crate) async fn stop(self) -> anyhow::Result<Latency> {
         // If it has ended by itself, the next line says why.
         let _ = self.stop.send(());
-        let times: Result<Vec<Duration>, Refusal> = self.times.await?.into_iter().collect();
+        let times: Result<Vec<Duration>, ApiError> = self.times.await?.into_iter().collect();
         Ok(Latency::of(times.context("create a ConfigMap")?))
     }
 }
 
-async fn probe(api: Client, mut stopped: oneshot::Receiver<()>) -> Vec<Result<Duration, Refusal>> {
+async fn probe(api: Client, mut stopped: oneshot::Receiver<()>) -> Vec<Result<Duration, ApiError>> {
     let mut ticks = interval(INTERVAL);
     let mut creations = JoinSet::new();
     loop {
@@ -61,7 +61,7 @@ async fn probe(api: Client, mut stopped: oneshot::Receiver<()>) -> Vec<Result<Du
     }
 }
 
-async fn create(api: Client) -> Result<Duration, Refusal> {
+async fn create(api: Client) -> Result<Duration, ApiError> {
     let object = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "data": {"colour": "blue"},
         "metadata": {"generateName": "probe-", "namespace": NAMESPACE},

@@ -8,28 +8,31 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use futures::future::{BoxFuture, ready};
-use podium_api::seams::SystemClock;
+use podium_api::host_traits::SystemClock;
 use podium_bootstrap::{
-    ClusterId, Fingerprint, Hello, Joined, MachineIdentity, MemberList, MemberSet, Standing,
+    BootstrapState, ClusterId, Fingerprint, Hello, JoinResponse, MachineIdentity, MemberList,
+    MemberSet,
 };
 use podium_control_plane::{RaftStore, serve_peer};
-use podium_controllers::health::Timings;
-use podium_peer::{Applicant, Config, NodeKey, Pace, Peers, Pinned, Protocol, Services, Session};
+use podium_controllers::node_health::Timings;
+use podium_peer::{
+    Config, JoiningMachine, NodeKey, PeerTimeouts, Peers, PinnedKeys, Protocol, Services, Session,
+};
 use podium_scale::control_plane::ControlPlane;
 use podium_scale::usage;
 use podium_store::{MemberId, Message, StoreHandle as _, Transport};
-use podium_uplink::directory::{self, Directory};
-use podium_uplink::heartbeat::{self, Board, Heart, KnownVoters};
-use podium_uplink::names::Names;
+use podium_uplink::endpoint_draining::DrainProgress;
+use podium_uplink::heartbeat::{self, HeartbeatSender, HeartbeatTable, KnownVoters};
+use podium_uplink::key_index::KeyIndex;
+use podium_uplink::machine_directory::{self, MachineDirectory};
+use podium_uplink::transport::DirectTransport;
 use podium_uplink::voters::Voters;
-use podium_uplink::way::Direct;
-use podium_uplink::withdrawal::Progress;
-use podium_uplink::worker::{NodeCertifier, NodeService, Visitor};
-use podium_uplink::{crowd, trunk};
+use podium_uplink::worker::{AuthenticatedNode, NodeCertifier, NodeService};
+use podium_uplink::{large_cluster, mux};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::{Whereabouts, id, name};
+use super::{MemberAddresses, id, name};
 
 const CLUSTER: ClusterId = ClusterId(1);
 const FORMED: &str = "this cluster is formed, and its machines are enrolled, by who measures it";
@@ -40,32 +43,32 @@ pub(super) struct Ports {
     key: NodeKey,
     for_store: Peers,
     for_nodes: Arc<Peers>,
-    desk: Arc<Desk>,
+    desk: Arc<SessionHandler>,
     /// The names of the members.
     members: watch::Sender<BTreeSet<String>>,
-    directory: watch::Receiver<Directory>,
+    directory: watch::Receiver<MachineDirectory>,
     nodes: Runtime,
     feeds: Runtime,
 }
 
 /// Answers at both.
-struct Desk {
+struct SessionHandler {
     voters: Voters,
-    served: OnceLock<Served>,
+    served: OnceLock<MemberServices>,
 }
 
-struct Served {
+struct MemberServices {
     store: RaftStore,
-    names: Names,
+    names: KeyIndex,
     service: NodeService,
-    board: Arc<Board>,
+    board: Arc<HeartbeatTable>,
 }
 
 impl Ports {
     /// Listens, on the loopback.
     pub(super) fn open(index: usize, factor: u32, store: &Runtime) -> anyhow::Result<Self> {
         let key = NodeKey::from_pkcs8(&NodeKey::generate()?)?;
-        let desk = Arc::new(Desk { voters: Voters::new([]), served: OnceLock::new() });
+        let desk = Arc::new(SessionHandler { voters: Voters::new([]), served: OnceLock::new() });
         let (nodes, feeds) = (usage::runtime(usage::NODES, 1)?, usage::runtime(usage::FEEDS, 1)?);
         let start = || Peers::start(config(index, &key, factor), desk.clone());
         let (for_store, for_nodes) = (store.block_on(start())?, Arc::new(nodes.block_on(start())?));
@@ -78,9 +81,9 @@ impl Ports {
         self.for_store.transport()
     }
 
-    pub(super) fn whereabouts(&self) -> Whereabouts {
+    pub(super) fn whereabouts(&self) -> MemberAddresses {
         let (store, nodes) = (self.for_store.local_address(), self.for_nodes.local_address());
-        Whereabouts { key: self.key.public().to_vec(), store, nodes }
+        MemberAddresses { key: self.key.public().to_vec(), store, nodes }
     }
 
     pub(super) fn machines(&self) -> usize {
@@ -88,24 +91,25 @@ impl Ports {
     }
 
     /// Starts what a voter runs for its nodes, as the node program does; gives who hears them.
-    pub(super) fn serve(&mut self, plane: &ControlPlane, timings: Timings) -> Arc<Board> {
+    pub(super) fn serve(&mut self, plane: &ControlPlane, timings: Timings) -> Arc<HeartbeatTable> {
         let _there = self.feeds.enter();
-        let directory = directory::follow(Arc::clone(&plane.store), &self.desk.voters);
-        let progress = Progress::new(&self.name, directory.clone());
+        let directory = machine_directory::follow(Arc::clone(&plane.store), &self.desk.voters);
+        let progress = DrainProgress::new(&self.name, directory.clone());
         tokio::spawn(Arc::clone(&progress).follow(Arc::clone(&plane.store)));
-        tokio::spawn(crowd::follow(Arc::downgrade(&self.for_nodes), directory.clone()));
-        let board = Board::new(&self.name, timings, Arc::new(SystemClock::default()), progress);
+        tokio::spawn(large_cluster::follow(Arc::downgrade(&self.for_nodes), directory.clone()));
+        let board =
+            HeartbeatTable::new(&self.name, timings, Arc::new(SystemClock::default()), progress);
         let members = watch::Sender::new(MemberList::default()).subscribe();
-        let served = Served {
+        let served = MemberServices {
             store: plane.member.clone(),
-            names: Names::follow(directory.clone()),
+            names: KeyIndex::follow(directory.clone()),
             service: NodeService::start(plane.pipeline.clone(), members, self.desk.clone()),
             board: Arc::clone(&board),
         };
         // Nobody else sets it.
         let _ = self.desk.served.set(served);
-        let way = Arc::new(Direct(self.for_nodes.clone()));
-        let heart = Heart {
+        let way = Arc::new(DirectTransport(self.for_nodes.clone()));
+        let heart = HeartbeatSender {
             board: Arc::clone(&board),
             voters: self.members.subscribe(),
             reach: Arc::new(KnownVoters { way, directory: directory.clone() }),
@@ -117,9 +121,9 @@ impl Ports {
         board
     }
 
-    pub(super) fn meet(&self, members: &[Whereabouts]) {
+    pub(super) fn meet(&self, members: &[MemberAddresses]) {
         let keys = members.iter().enumerate().map(|(index, it)| (id(index), it.key.clone()));
-        let pinned = Pinned { cluster: Some(CLUSTER), keys: keys.collect() };
+        let pinned = PinnedKeys { cluster: Some(CLUSTER), keys: keys.collect() };
         self.desk.voters.are(pinned.keys.values().cloned());
         self.for_store.pin(pinned.clone());
         self.for_nodes.pin(pinned);
@@ -144,19 +148,19 @@ fn config(index: usize, key: &NodeKey, factor: u32) -> Config {
         listed: Vec::new(),
         hints: Vec::new(),
         multicast: false,
-        pace: Pace::default().slower(factor),
+        pace: PeerTimeouts::default().slower(factor),
         clock: Arc::new(move || begun.elapsed()),
         hello: Hello {
             machine: MachineIdentity { member: id(index).0, name: name(index), public_key },
             expect: 0,
-            standing: Standing::Member(CLUSTER),
+            standing: BootstrapState::Member(CLUSTER),
             sees: Default::default(),
             choice: None,
         },
     }
 }
 
-impl Services for Desk {
+impl Services for SessionHandler {
     fn propose(&self, _: Fingerprint, _: MemberSet) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(ready(Err(FORMED.to_owned())))
     }
@@ -165,7 +169,7 @@ impl Services for Desk {
         Box::pin(ready(Err(FORMED.to_owned())))
     }
 
-    fn join(&self, _: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(&self, _: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
         Box::pin(ready(Err(FORMED.to_owned())))
     }
 
@@ -199,14 +203,14 @@ impl Services for Desk {
                 drop(heartbeat::serve(stream, &node, votes, &served.board).await);
             });
         }
-        let visitor = Visitor { node, key, address: Some(remote.ip()) };
+        let visitor = AuthenticatedNode { node, key, address: Some(remote.ip()) };
         Box::pin(async move {
-            drop(trunk::serve(stream, &visitor, Some(&served.service), &served.board).await);
+            drop(mux::serve(stream, &visitor, Some(&served.service), &served.board).await);
         })
     }
 }
 
-impl NodeCertifier for Desk {
+impl NodeCertifier for SessionHandler {
     fn certify_node(&self, _: &str, _: &[u8], _: &[u8]) -> Result<String, String> {
         Err("hollow nodes have no certificates".to_owned())
     }

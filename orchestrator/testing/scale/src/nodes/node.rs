@@ -5,25 +5,27 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use podium_api::seams::{Clock as _, SystemClock};
-use podium_api::share::{PATIENCE, RETRY};
-use podium_peer::{Caller, NodeKey, Protocol, frame};
+use podium_api::host_traits::{Clock as _, SystemClock};
+use podium_api::node_watch::{PATIENCE, RETRY};
+use podium_peer::{Dialer, NodeKey, Protocol, frame};
 use podium_scale::hollow::{self, Pod, Stage};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_uplink::heartbeat::{Noted, Said};
-use podium_uplink::trunk::Purpose;
+use podium_uplink::endpoint_draining::DrainStatus;
+use podium_uplink::heartbeat::{HeartbeatAck, HeartbeatMessage};
+use podium_uplink::mux::SessionKind;
+use podium_uplink::transport::{
+    Connect, ConnectResult, MuxTransport, VoterTransport as _, connected,
+};
 use podium_uplink::voters::Voters;
-use podium_uplink::way::{Connect, Connected, Trunks, Way as _, connected};
-use podium_uplink::withdrawal::Standing;
-use podium_uplink::worker::wire::{Ask, Change, FRAME_BYTES, News};
-use podium_uplink::worker::{AnyVoter, Dial as _, Remote};
+use podium_uplink::worker::wire::{Change, FRAME_BYTES, WatchMessage, WorkerRequest};
+use podium_uplink::worker::{AnyVoter, Dial as _, RemoteClient};
 use tokio::io::split;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
-use super::Site;
+use super::SharedContext;
 
 static PODS: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::PODS, None));
 /// Machines do not beat together. Nodes' numbers times this, the golden ratio, are evenly spread whichever of them are taken.
@@ -31,23 +33,23 @@ const PHASE: f64 = 0.618_033_988_75;
 
 pub(super) struct Node {
     pub(super) index: usize,
-    site: Arc<Site>,
-    trunks: Arc<Trunks>,
+    site: Arc<SharedContext>,
+    trunks: Arc<MuxTransport>,
     voter: Arc<AnyVoter>,
-    api: Remote,
+    api: RemoteClient,
     /// Of the last changes that it was told.
     revision: watch::Sender<u64>,
     pods: Mutex<HashMap<Arc<str>, Stage>>,
 }
 
 /// Its network.
-struct Line {
-    caller: Caller,
-    site: Arc<Site>,
+struct NodeConnector {
+    caller: Dialer,
+    site: Arc<SharedContext>,
 }
 
-impl Connect for Line {
-    fn connect<'a>(&'a self, key: &'a [u8], protocol: Protocol) -> BoxFuture<'a, Connected> {
+impl Connect for NodeConnector {
+    fn connect<'a>(&'a self, key: &'a [u8], protocol: Protocol) -> BoxFuture<'a, ConnectResult> {
         Box::pin(async move {
             let voter = self.site.voters.iter().find(|voter| voter.key == key).ok_or("no voter")?;
             let _turn = self.site.dialling.acquire().await;
@@ -58,13 +60,17 @@ impl Connect for Line {
 }
 
 impl Node {
-    pub(super) fn new(index: usize, key: &NodeKey, site: &Arc<Site>) -> anyhow::Result<Arc<Self>> {
-        let caller = Caller::new(key, hollow::address(index).into(), site.pace)?;
-        let line = Arc::new(Line { caller, site: Arc::clone(site) });
-        let trunks = Arc::new(Trunks::new(line, site.timings.quiet));
+    pub(super) fn new(
+        index: usize,
+        key: &NodeKey,
+        site: &Arc<SharedContext>,
+    ) -> anyhow::Result<Arc<Self>> {
+        let caller = Dialer::new(key, hollow::address(index).into(), site.pace)?;
+        let line = Arc::new(NodeConnector { caller, site: Arc::clone(site) });
+        let trunks = Arc::new(MuxTransport::new(line, site.timings.quiet));
         let voters = Voters::new(site.voters.iter().map(|voter| voter.key.clone()));
         let voter = Arc::new(AnyVoter { way: trunks.clone(), voters, turn: index.into() });
-        let (api, site) = (Remote::new(voter.clone()), Arc::clone(site));
+        let (api, site) = (RemoteClient::new(voter.clone()), Arc::clone(site));
         let (revision, pods) = (watch::Sender::new(0), Mutex::default());
         Ok(Arc::new(Self { index, site, trunks, voter, api, revision, pods }))
     }
@@ -106,11 +112,12 @@ impl Node {
         voter: usize,
         was_heard: &mut bool,
     ) -> anyhow::Result<std::convert::Infallible> {
-        let Site { voters, timings, beats_apart, .. } = &*self.site;
-        let opened = self.trunks.open(&voters[voter].key, Purpose::Beats).await;
+        let SharedContext { voters, timings, beats_apart, .. } = &*self.site;
+        let opened = self.trunks.open(&voters[voter].key, SessionKind::Beats).await;
         let session = opened.map_err(anyhow::Error::msg)?;
         let hears = (0..voters.len()).map(|voter| (crate::member::name(voter), 1)).collect();
-        let (beat, pause) = (Said::V1 { ready: true, hears }, timings.beat * *beats_apart);
+        let (beat, pause) =
+            (HeartbeatMessage::V1 { ready: true, hears }, timings.beat * *beats_apart);
         let phase = pause.mul_f64((self.index as f64 * PHASE).fract());
         let mut ticks = interval_at(Instant::now() + phase, pause);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -120,7 +127,8 @@ impl Node {
             loop {
                 let programmed = *revision.borrow_and_update();
                 if std::mem::replace(&mut told, programmed) != programmed {
-                    let standing = Said::Services(Standing { programmed, waiting: 0 });
+                    let standing =
+                        HeartbeatMessage::Services(DrainStatus { programmed, waiting: 0 });
                     frame::say(&mut outgoing, &standing, timings.silence).await?;
                 }
                 if is_due {
@@ -134,7 +142,7 @@ impl Node {
         };
         let hear = async {
             loop {
-                frame::hear::<Noted>(&mut incoming, FRAME_BYTES, timings.silence).await?;
+                frame::hear::<HeartbeatAck>(&mut incoming, FRAME_BYTES, timings.silence).await?;
                 if !std::mem::replace(was_heard, true) {
                     self.site.seen().tally.greetings += 1;
                 }
@@ -156,34 +164,34 @@ impl Node {
 
     async fn follow_one(self: &Arc<Self>) -> anyhow::Result<std::convert::Infallible> {
         let mut session = self.voter.dial().await.map_err(anyhow::Error::msg)?;
-        frame::say(&mut session, &Ask::Follow, PATIENCE).await?;
+        frame::say(&mut session, &WorkerRequest::Follow, PATIENCE).await?;
         let (mut patience, mut has_news) = (PATIENCE, false);
         loop {
-            let news: News = frame::hear(&mut session, FRAME_BYTES, patience).await?;
+            let news: WatchMessage = frame::hear(&mut session, FRAME_BYTES, patience).await?;
             let reached = match news {
-                News::Packed(packed) => {
+                WatchMessage::Packed(packed) => {
                     self.site.seen().tally.bytes += packed.len() as u64;
                     has_news = true;
                     None
                 }
-                News::More(changes) => {
+                WatchMessage::More(changes) => {
                     has_news |= self.take(changes);
                     None
                 }
-                News::Changes { revision, changes } => {
+                WatchMessage::Changes { revision, changes } => {
                     (self.take(changes) | std::mem::take(&mut has_news)).then_some(revision)
                 }
-                News::Whole { revision } => {
+                WatchMessage::Whole { revision } => {
                     self.site.seen().tally.wholes += 1;
                     has_news = false;
                     Some(revision)
                 }
-                News::Pause { seconds } => {
+                WatchMessage::Pause { seconds } => {
                     patience = PATIENCE + Duration::from_secs(seconds.into());
                     None
                 }
-                News::Members(_) => None,
-                News::Part(_) => anyhow::bail!("the voter is of the version before"),
+                WatchMessage::Members(_) => None,
+                WatchMessage::Part(_) => anyhow::bail!("the voter is of the version before"),
             };
             if let Some(revision) = reached {
                 self.revision.send_replace(revision);

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::growth::Usage;
-use super::member::{self, Greeting, Order, Place};
+use super::member::{self, MemberCommand, MemberConfig, MemberEndpoint};
 
 pub(crate) const MEMBERS: usize = 3;
 /// How long a fault lasts: several elections.
@@ -24,22 +24,22 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// The API of one member, in one of its lives.
 #[derive(Clone)]
-pub(crate) struct Door {
+pub(crate) struct ApiEndpoint {
     pub(crate) client: reqwest::Client,
     pub(crate) address: SocketAddr,
 }
 
 /// See the module.
-pub(crate) struct Rack {
+pub(crate) struct MemberProcesses {
     folder: PathBuf,
     members: Vec<(SocketAddr, Vec<u8>)>,
     running: Vec<Child>,
-    doors: watch::Sender<Vec<Door>>,
+    doors: watch::Sender<Vec<ApiEndpoint>>,
     chance: u64,
     faults: BTreeMap<&'static str, u32>,
 }
 
-impl Rack {
+impl MemberProcesses {
     /// With blank disks in this folder.
     pub(crate) async fn start(folder: PathBuf, seed: u64) -> anyhow::Result<Self> {
         if folder.exists() {
@@ -60,14 +60,15 @@ impl Rack {
         Ok(rack)
     }
 
-    pub(crate) fn doors(&self) -> watch::Receiver<Vec<Door>> {
+    pub(crate) fn doors(&self) -> watch::Receiver<Vec<ApiEndpoint>> {
         self.doors.subscribe()
     }
 
-    async fn spawn(&self, index: usize) -> anyhow::Result<(Child, Door)> {
+    async fn spawn(&self, index: usize) -> anyhow::Result<(Child, ApiEndpoint)> {
         let folder = self.folder.join(member::name(index));
         let log = File::options().create(true).append(true).open(folder.with_extension("log"))?;
-        let place = serde_json::to_string(&Place { index, folder, members: self.members.clone() })?;
+        let place =
+            serde_json::to_string(&MemberConfig { index, folder, members: self.members.clone() })?;
         // Not by its name: it may be built anew in the meantime.
         let mut command = Command::new("/proc/self/exe");
         command.args([member::ROLE, &place]).envs([podium_init::heap::SETTINGS]).kill_on_drop(true);
@@ -77,12 +78,13 @@ impl Rack {
         let line = timeout(START_LIMIT, said.next_line())
             .await
             .context("wait for a member to start")??;
-        let greeting: Greeting = serde_json::from_str(&line.context("a member does not start")?)?;
+        let greeting: MemberEndpoint =
+            serde_json::from_str(&line.context("a member does not start")?)?;
         let client = reqwest::Client::builder()
             .no_proxy()
             .tls_certs_only([reqwest::Certificate::from_pem(greeting.authority_pem.as_bytes())?])
             .identity(reqwest::Identity::from_pem(greeting.identity_pem.as_bytes())?);
-        Ok((process, Door { client: client.build()?, address: greeting.address }))
+        Ok((process, ApiEndpoint { client: client.build()?, address: greeting.address }))
     }
 
     /// What each takes now. None may have ended by itself.
@@ -116,8 +118,8 @@ impl Rack {
             0 => self.kill(victim.max(1)).await.map(|()| "killed"),
             1 => self.freeze(victim).await.map(|()| "frozen"),
             2 => self.cut_off(victim).await.map(|()| "cut off"),
-            3 => self.order(victim, Order::HangSync).await.map(|()| "a sync hung"),
-            _ => self.order(victim, Order::RotateKey).await.map(|()| "a key rotated"),
+            3 => self.order(victim, MemberCommand::HangSync).await.map(|()| "a sync hung"),
+            _ => self.order(victim, MemberCommand::RotateKey).await.map(|()| "a key rotated"),
         };
         *self.faults.entry(fault?).or_default() += 1;
         Ok(())
@@ -153,12 +155,12 @@ impl Rack {
     }
 
     async fn cut_off(&mut self, index: usize) -> anyhow::Result<()> {
-        self.order(index, Order::CutOff(true)).await?;
+        self.order(index, MemberCommand::CutOff(true)).await?;
         sleep(FAULT).await;
-        self.order(index, Order::CutOff(false)).await
+        self.order(index, MemberCommand::CutOff(false)).await
     }
 
-    async fn order(&mut self, index: usize, order: Order) -> anyhow::Result<()> {
+    async fn order(&mut self, index: usize, order: MemberCommand) -> anyhow::Result<()> {
         let input = self.running[index].stdin.as_mut().context("no input")?;
         Ok(input.write_all((serde_json::to_string(&order)? + "\n").as_bytes()).await?)
     }

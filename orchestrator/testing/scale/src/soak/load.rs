@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
 
-use super::cluster::{Door, MEMBERS};
+use super::cluster::{ApiEndpoint, MEMBERS};
 
 const CHANGES_A_SECOND: u32 = 100;
 /// Each waits for its answer, so together they keep the pace while a write takes up to 200 ms.
@@ -34,7 +34,7 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
 /// See the module.
 pub(crate) struct Load {
-    doors: watch::Receiver<Vec<Door>>,
+    doors: watch::Receiver<Vec<ApiEndpoint>>,
     /// For each change since the last sample, over all of its attempts.
     waits: Mutex<Vec<Duration>>,
     changes: AtomicU64,
@@ -43,7 +43,7 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    pub(crate) fn new(doors: watch::Receiver<Vec<Door>>) -> Self {
+    pub(crate) fn new(doors: watch::Receiver<Vec<ApiEndpoint>>) -> Self {
         let (waits, changes, events, pods) = Default::default();
         Self { doors, waits, changes, events, pods }
     }
@@ -103,7 +103,7 @@ impl Load {
     }
 
     fn request(&self, member: usize, method: Method, path: &str) -> reqwest::RequestBuilder {
-        let Door { client, address } = self.doors.borrow()[member % MEMBERS].clone();
+        let ApiEndpoint { client, address } = self.doors.borrow()[member % MEMBERS].clone();
         client.request(method, format!("https://{address}{path}"))
     }
 

@@ -1,6 +1,6 @@
 //! One member: the shipped store with its keys on a real disk, TLS to the others, the API's server, and the leader's controllers.
 //!
-//! It says on its standard output how it is reached, takes [`Order`]s on its standard input, and ends with that.
+//! It says on its standard output how it is reached, takes [`MemberCommand`]s on its standard input, and ends with that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,18 +12,20 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending, ready};
+use podium_api::host_traits::SystemClock;
 use podium_api::http::Server;
-use podium_api::seams::SystemClock;
 use podium_api::streams::NoPodStreams;
 use podium_bootstrap::{
-    ClusterId, Fingerprint, Hello, Joined, MachineIdentity, MemberSet, Standing,
+    BootstrapState, ClusterId, Fingerprint, Hello, JoinResponse, MachineIdentity, MemberSet,
 };
 use podium_control_plane::{
     API_PORT, RaftStore, StoreOptions, open_store, pipeline, run_controllers, serve_api, serve_peer,
 };
 use podium_controllers::Settings;
-use podium_leader::{Leading, Surroundings};
-use podium_peer::{Applicant, NodeKey, Pace, Peers, Pinned, Protocol, Services, Session};
+use podium_leader::{ControllerManager, LeaderEnv};
+use podium_peer::{
+    JoiningMachine, NodeKey, PeerTimeouts, Peers, PinnedKeys, Protocol, Services, Session,
+};
 use podium_store::disk::os::OsDisk;
 use podium_store::{Member, MemberId, Message, Role, StoreHandle, Transport, TransportError};
 use podium_types::ObjectKey;
@@ -35,7 +37,7 @@ use tokio::sync::mpsc;
 #[allow(dead_code, unreachable_pub, reason = "tests use more of it")]
 mod pki;
 
-/// The first word of a member's command line; its [`Place`] follows.
+/// The first word of a member's command line; its [`MemberConfig`] follows.
 pub(crate) const ROLE: &str = "soak-member";
 const CLUSTER: ClusterId = ClusterId(1);
 /// An hour as it ships, which would be half of a run in which the state grows.
@@ -46,7 +48,7 @@ static NEXT_SYNC_HANGS: AtomicBool = AtomicBool::new(false);
 
 /// Which member it is, and who the others are.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct MemberConfig {
     pub(crate) index: usize,
     pub(crate) folder: PathBuf,
     /// Of all: the address, and an identity key that serves this run alone.
@@ -55,7 +57,7 @@ pub(crate) struct Place {
 
 /// How its API is reached in this life.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Greeting {
+pub(crate) struct MemberEndpoint {
     pub(crate) address: SocketAddr,
     pub(crate) authority_pem: String,
     /// The administrator's certificate and key.
@@ -64,7 +66,7 @@ pub(crate) struct Greeting {
 
 /// What it is to do to itself.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Order {
+pub(crate) enum MemberCommand {
     /// Whether it neither hears the others nor is heard.
     CutOff(bool),
     /// Its next sync takes two seconds.
@@ -72,7 +74,7 @@ pub(crate) enum Order {
     RotateKey,
 }
 
-pub(crate) async fn run(place: Place) -> anyhow::Result<()> {
+pub(crate) async fn run(place: MemberConfig) -> anyhow::Result<()> {
     podium_init::heap::keep_small()?;
     let (store, _peers) = open(&place).await?;
     let handle: Arc<dyn StoreHandle> = Arc::new(store.clone());
@@ -80,17 +82,17 @@ pub(crate) async fn run(place: Place) -> anyhow::Result<()> {
     let pipeline = pipeline(&store, Arc::new(SystemClock::default()), config);
     let settings =
         Settings { leader: name(place.index), event_ttl: EVENTS_STAY, ..Settings::default() };
-    let leading = Leading {
+    let leading = ControllerManager {
         store: handle,
         pipeline: pipeline.clone(),
         settings,
         port: API_PORT,
         seats: None,
     };
-    tokio::spawn(run_controllers(leading, Arc::new(Here)));
+    tokio::spawn(run_controllers(leading, Arc::new(SoakEnv)));
     let (pki, listener) = (pki::Pki::new(), TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?);
     let admin = pki.self_signed(true);
-    let greeting = Greeting {
+    let greeting = MemberEndpoint {
         address: listener.local_addr()?,
         authority_pem: pki.authority_pem(),
         identity_pem: admin.certificate_pem + &admin.key.serialize_pem(),
@@ -114,24 +116,24 @@ async fn obey(store: &RaftStore) -> anyhow::Result<()> {
     std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| heard.send(line).ok()));
     while let Some(line) = lines.recv().await {
         match serde_json::from_str(&line?)? {
-            Order::CutOff(is) => IS_CUT_OFF.store(is, Ordering::Relaxed),
-            Order::HangSync => NEXT_SYNC_HANGS.store(true, Ordering::Relaxed),
-            Order::RotateKey => store.rotate_key(0, 0).await?,
+            MemberCommand::CutOff(is) => IS_CUT_OFF.store(is, Ordering::Relaxed),
+            MemberCommand::HangSync => NEXT_SYNC_HANGS.store(true, Ordering::Relaxed),
+            MemberCommand::RotateKey => store.rotate_key(0, 0).await?,
         }
     }
     Ok(())
 }
 
-async fn open(place: &Place) -> anyhow::Result<(RaftStore, Peers)> {
+async fn open(place: &MemberConfig) -> anyhow::Result<(RaftStore, Peers)> {
     let keys = place.members.iter().map(|(_, key)| NodeKey::from_pkcs8(key));
     let keys: Vec<NodeKey> = keys.collect::<Result<_, _>>()?;
     let member =
         |(id, key): (u64, &NodeKey)| Member { id: MemberId(id), public_key: key.public().to_vec() };
     let members: Vec<Member> = (1..).zip(&keys).map(member).collect();
-    let (me, door) = (&members[place.index], Arc::new(Door::default()));
+    let (me, door) = (&members[place.index], Arc::new(StoreService::default()));
     let peers = Peers::start(peers(place, me, keys[place.index].clone()), door.clone()).await?;
     let keys = members.iter().map(|it| (it.id, it.public_key.clone())).collect();
-    peers.pin(Pinned { cluster: Some(CLUSTER), keys });
+    peers.pin(PinnedKeys { cluster: Some(CLUSTER), keys });
     // The disk's thread tells each sync before it answers.
     let disk = OsDisk::open(&place.folder)?.timed(|_| {
         if NEXT_SYNC_HANGS.swap(false, Ordering::Relaxed) {
@@ -139,7 +141,7 @@ async fn open(place: &Place) -> anyhow::Result<(RaftStore, Peers)> {
         }
     });
     let options = StoreOptions { member: me.id, factor: 1, first_key_seconds: Some(0) };
-    let store = open_store(options, disk, Arc::new(Cable(peers.transport()))).await?;
+    let store = open_store(options, disk, Arc::new(FaultyTransport(peers.transport()))).await?;
     if place.index == 0 && store.status().role == Role::Blank {
         store.initialise(members).await?;
     }
@@ -148,14 +150,14 @@ async fn open(place: &Place) -> anyhow::Result<(RaftStore, Peers)> {
     Ok((store, peers))
 }
 
-fn peers(place: &Place, me: &Member, key: NodeKey) -> podium_peer::Config {
+fn peers(place: &MemberConfig, me: &Member, key: NodeKey) -> podium_peer::Config {
     let (listen, begun) = (place.members[place.index].0, Instant::now());
     let machine = MachineIdentity {
         member: me.id.0,
         name: name(place.index),
         public_key: me.public_key.clone(),
     };
-    let standing = Standing::Member(CLUSTER);
+    let standing = BootstrapState::Member(CLUSTER);
     podium_peer::Config {
         key,
         token: b"a token for a soak".to_vec(),
@@ -166,7 +168,7 @@ fn peers(place: &Place, me: &Member, key: NodeKey) -> podium_peer::Config {
         listed: place.members.iter().map(|(address, _)| *address).collect(),
         hints: Vec::new(),
         multicast: false,
-        pace: Pace::default(),
+        pace: PeerTimeouts::default(),
         clock: Arc::new(move || begun.elapsed()),
         hello: Hello { machine, expect: 3, standing, sees: BTreeMap::new(), choice: None },
     }
@@ -174,9 +176,9 @@ fn peers(place: &Place, me: &Member, key: NodeKey) -> podium_peer::Config {
 
 /// The way out.
 #[derive(Debug)]
-struct Cable(Arc<dyn Transport>);
+struct FaultyTransport(Arc<dyn Transport>);
 
-impl Transport for Cable {
+impl Transport for FaultyTransport {
     fn call(
         &self,
         to: MemberId,
@@ -192,13 +194,13 @@ impl Transport for Cable {
 
 /// The way in, for the store alone.
 #[derive(Default)]
-struct Door(OnceLock<RaftStore>);
+struct StoreService(OnceLock<RaftStore>);
 
 fn formed<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, String>> {
     ready(Err("this cluster has its machines".to_owned())).boxed()
 }
 
-impl Services for Door {
+impl Services for StoreService {
     fn propose(&self, _: Fingerprint, _: MemberSet) -> BoxFuture<'_, Result<(), String>> {
         formed()
     }
@@ -207,7 +209,7 @@ impl Services for Door {
         formed()
     }
 
-    fn join(&self, _: Applicant) -> BoxFuture<'_, Result<Joined, String>> {
+    fn join(&self, _: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
         formed()
     }
 
@@ -234,9 +236,9 @@ impl Services for Door {
 }
 
 /// A leader that hears no beats, and so judges nobody.
-struct Here;
+struct SoakEnv;
 
-impl Surroundings for Here {
+impl LeaderEnv for SoakEnv {
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
         tokio::time::sleep(span).boxed()
     }

@@ -1,4 +1,4 @@
-//! A node's part of the built-in class `local`: the shipped [`order`] decides, and a file is a name with a size.
+//! A node's part of the built-in class `local`: the shipped [`node_task`] decides, and a file is a name with a size.
 //!
 //! As on a real node, what is known of the cluster only says where to look, each deed rests on the Allotment as a voter has it, and the
 //! answer may be lost with the network or the power. Files lie on a disk of their own, which is sometimes another after a restart.
@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use podium_api::User;
-use podium_controllers::disks::order::{self, Task};
+use podium_controllers::volume_drivers::node_task::{self, Task};
 use podium_types::kind::resources::{ALLOTMENTS, MACHINES, PERSISTENT_VOLUMES, STORAGE_CLASSES};
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::object::{list_at, uid};
@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 
 use super::drawn;
 use super::host::Host;
-use crate::access::{Access, Outcome, Request};
+use crate::api_client::{ApiClient, Outcome, Request};
 use crate::cluster::Cluster;
 use crate::fault::Fault;
-use crate::pulse::name_of;
-use crate::rules::storage::holder;
-use crate::rules::{Rules, text};
+use crate::heartbeat::name_of;
+use crate::invariants::storage::holder;
+use crate::invariants::{Invariants, text};
 use crate::runtime::Sleep;
 
 /// The StorageClass, and the VolumeSnapshotClass.
@@ -45,11 +45,11 @@ pub(crate) async fn keep(cluster: Cluster, number: u16, host: Host) {
         let gone = std::mem::take(&mut files.sizes);
         files.vanished.extend(gone.into_keys());
     }
-    let (node, access) = (name_of(number), Access::new(cluster.clone(), number, User::admin()));
+    let (node, access) = (name_of(number), ApiClient::new(cluster.clone(), number, User::admin()));
     let object =
         json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": node}});
     access.insist(Request::Create { resource: MACHINES, object }).await;
-    let keeper = Keeper { cluster, host, access, node };
+    let keeper = AllotmentReconciler { cluster, host, access, node };
     loop {
         keeper.say_room().await;
         for key in keeper.unsettled() {
@@ -59,14 +59,14 @@ pub(crate) async fn keep(cluster: Cluster, number: u16, host: Host) {
     }
 }
 
-struct Keeper {
+struct AllotmentReconciler {
     cluster: Cluster,
     host: Host,
-    access: Access,
+    access: ApiClient,
     node: String,
 }
 
-impl Keeper {
+impl AllotmentReconciler {
     async fn say_room(&self) {
         let key = ObjectKey::new(MACHINES, "", &self.node);
         let left = DISK_BYTES.saturating_sub(self.host.files().sizes.values().sum());
@@ -91,7 +91,7 @@ impl Keeper {
         }
         let allotment: Allotment = serde_json::from_value(object.clone()).ok()?;
         let is_there = self.host.files().sizes.contains_key(name);
-        Some((order::task(&allotment, is_there)?, allotment))
+        Some((node_task::task(&allotment, is_there)?, allotment))
     }
 
     async fn settle(&self, key: ObjectKey) {
@@ -101,7 +101,7 @@ impl Keeper {
         };
         let Some((task, allotment)) = self.task(&key.name, &object) else { return };
         let done = self.carry_out(task, &key.name, &allotment);
-        let status = order::answer(&allotment.status, task, done);
+        let status = node_task::answer(&allotment.status, task, done);
         // Time for the power to go between the deed and its word.
         Sleep::after(drawn(10, 1_000)).await;
         if status != allotment.status {
@@ -143,7 +143,7 @@ impl Keeper {
 }
 
 /// The first thing about the class `local` that has not come to rest.
-pub(crate) fn unrest(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<String> {
+pub(crate) fn unrest(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     rules.objects().get(&ObjectKey::new(STORAGE_CLASSES, "", LOCAL))?;
     let mut claims = rules.of("persistentvolumeclaims");
     claims
@@ -182,7 +182,7 @@ fn file_size(hosts: &BTreeMap<u16, Host>, name: &str) -> Option<u64> {
 }
 
 /// Each is ready and has its file: those that say why not are deleted by the administrator.
-fn snapshots(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<String> {
+fn snapshots(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     if rules.of("volumesnapshotclasses").next().is_none() {
         return Some("no VolumeSnapshotClass could be made".to_owned());
     }
@@ -197,7 +197,7 @@ fn snapshots(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<String> {
 }
 
 /// No policy here is `Retain`.
-fn unused_allotment(rules: &Rules) -> Option<String> {
+fn unused_allotment(rules: &Invariants) -> Option<String> {
     let objects = rules.objects();
     let (key, allotment) = rules.of("allotments").find(|(key, allotment)| {
         let made_for = text(allotment, "/spec/madeFor");
@@ -209,7 +209,7 @@ fn unused_allotment(rules: &Rules) -> Option<String> {
     Some(format!("{key} is left over: {allotment}"))
 }
 
-fn unused_file(rules: &Rules, hosts: &BTreeMap<u16, Host>) -> Option<String> {
+fn unused_file(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     hosts.iter().find_map(|(number, host)| {
         let (node, files) = (name_of(*number), host.files());
         let left = files.sizes.keys().find(|name| {

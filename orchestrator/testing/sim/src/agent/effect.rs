@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures::channel::mpsc::UnboundedSender;
 use podium_pod_lifecycle::{
-    Answer, ImageFacts, Instance, InstanceState, PodCommand, PodEvent, ProbeOutcome, PullFailure,
-    StartStage,
+    CommandResult, ImageInfo, Instance, InstanceState, PodCommand, PodEvent, ProbeOutcome,
+    PullFailure, StartStage,
 };
 use podium_types::k8s::api::core::v1::Pod;
 
@@ -17,7 +17,7 @@ use crate::runtime::{Sleep, spawn};
 /// Starts an effect. What comes of it goes to `answers`, unless the node loses power.
 pub(super) fn start(
     host: &Host,
-    answers: &UnboundedSender<(String, Answer)>,
+    answers: &UnboundedSender<(String, CommandResult)>,
     pod: Arc<Pod>,
     command: PodCommand,
 ) {
@@ -26,7 +26,7 @@ pub(super) fn start(
     drop(spawn(async move {
         let dispatch = command.dispatch();
         effect.run(command).await;
-        effect.tell(Answer::Done(dispatch));
+        effect.tell(CommandResult::Done(dispatch));
     }));
 }
 
@@ -35,16 +35,16 @@ struct Effect {
     host: Host,
     uid: String,
     pod: Arc<Pod>,
-    answers: UnboundedSender<(String, Answer)>,
+    answers: UnboundedSender<(String, CommandResult)>,
 }
 
 impl Effect {
-    fn tell(&self, answer: Answer) {
+    fn tell(&self, answer: CommandResult) {
         drop(self.answers.unbounded_send((self.uid.clone(), answer)));
     }
 
     fn answer(&self, event: PodEvent) {
-        self.tell(Answer::Event(event));
+        self.tell(CommandResult::Event(event));
     }
 
     async fn run(&self, command: PodCommand) {
@@ -224,8 +224,8 @@ fn wall() -> jiff::Timestamp {
     })
 }
 
-fn facts(image: &str) -> ImageFacts {
-    ImageFacts {
+fn facts(image: &str) -> ImageInfo {
+    ImageInfo {
         requested: image.to_owned(),
         name: format!("docker.io/library/{image}"),
         id: format!("docker.io/library/{image}@sha256:{:064x}", image.len()),

@@ -1,6 +1,6 @@
 //! What stands for a machine's shims, containers, images, volumes and pod network.
 //!
-//! Everything here is shared by all machines of a run in one respect only: [`Running`] knows which pods run anywhere, so
+//! Everything here is shared by all machines of a run in one respect only: [`RunningPods`] knows which pods run anywhere, so
 //! that a pod that runs twice is seen at once.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use jiff::Timestamp;
 use openraft::rt::AsyncRuntime;
 use podium_pod_lifecycle::{
-    Exit, Instance, InstanceState, PodRecord, Remains, Sandbox, WITHDRAW_LIMIT,
+    Exit, Instance, InstanceState, PodRecord, RecoveredState, Sandbox, WITHDRAW_LIMIT,
 };
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
@@ -19,15 +19,15 @@ use serde_json::{Value, json};
 
 use super::disks::Files;
 use crate::cluster::Cluster;
+use crate::consistency::Violation;
 use crate::executor;
-use crate::ledger::Violation;
 use crate::runtime::SimRuntime;
 
 /// CPU of a node, in thousandths. The workload asks for 100 to 500 for each pod.
 pub(crate) const NODE_MILLI_CPU: u64 = 4_000;
 
 /// Which node runs which pod, over all machines.
-pub(crate) type Running = Arc<Mutex<BTreeMap<String, u16>>>;
+pub(crate) type RunningPods = Arc<Mutex<BTreeMap<String, u16>>>;
 
 /// One machine's pods. Clones are the same machine.
 #[derive(Clone)]
@@ -35,7 +35,7 @@ pub(crate) struct Host {
     number: u16,
     state: Arc<Mutex<State>>,
     files: Arc<Mutex<Files>>,
-    running: Running,
+    running: RunningPods,
     cluster: Cluster,
 }
 
@@ -52,7 +52,7 @@ struct State {
 impl Host {
     /// The machine of node `number`.
     #[must_use]
-    pub(crate) fn new(number: u16, running: Running, cluster: Cluster) -> Self {
+    pub(crate) fn new(number: u16, running: RunningPods, cluster: Cluster) -> Self {
         Self { number, state: Arc::default(), files: Arc::default(), running, cluster }
     }
 
@@ -143,7 +143,7 @@ impl Host {
     }
 
     /// What is left of every pod that was here.
-    pub(super) fn remains(&self) -> BTreeMap<String, Remains> {
+    pub(super) fn remains(&self) -> BTreeMap<String, RecoveredState> {
         let state = self.state();
         let of = |(uid, record): (&String, &PodRecord)| {
             (uid.clone(), (record.clone(), state.sandboxes.get(uid).cloned()))

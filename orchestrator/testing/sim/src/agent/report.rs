@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use podium_pod_lifecycle::{Occurrence, merge_status};
+use podium_pod_lifecycle::{LifecycleEvent, merge_status};
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::PodStatus;
 use serde_json::json;
 
-use crate::access::{Access, Outcome, Request};
+use crate::api_client::{ApiClient, Outcome, Request};
 use crate::runtime::spawn;
 
-type Waiting = Arc<Mutex<BTreeMap<String, Option<PodStatus>>>>;
+type PendingStatuses = Arc<Mutex<BTreeMap<String, Option<PodStatus>>>>;
 
 /// The agent's way to report.
 pub(super) struct Reports {
-    access: Access,
+    access: ApiClient,
     /// By uid: the newest status that has not been sent; an entry without one means that a task is sending.
-    waiting: Waiting,
+    waiting: PendingStatuses,
 }
 
 impl Reports {
-    pub(super) fn new(access: Access) -> Self {
+    pub(super) fn new(access: ApiClient) -> Self {
         Self { access, waiting: Arc::default() }
     }
 
@@ -44,7 +44,7 @@ impl Reports {
     }
 
     /// Records an event, once and without care.
-    pub(super) fn occurrence(&self, key: &ObjectKey, uid: &str, occurrence: Occurrence) {
+    pub(super) fn occurrence(&self, key: &ObjectKey, uid: &str, occurrence: LifecycleEvent) {
         let access = self.access.clone();
         let name = format!("{}.{:016x}", key.name, crate::executor::with(|core| core.random()));
         let object = json!({
@@ -71,7 +71,7 @@ impl Reports {
     }
 }
 
-fn newest(waiting: &Waiting, uid: &str) -> Option<PodStatus> {
+fn newest(waiting: &PendingStatuses, uid: &str) -> Option<PodStatus> {
     let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
     let status = waiting.get_mut(uid)?.take();
     if status.is_none() {
@@ -81,7 +81,7 @@ fn newest(waiting: &Waiting, uid: &str) -> Option<PodStatus> {
 }
 
 /// Reads the pod, puts our part of the status into it, and writes it back, until that works or the pod is another.
-async fn write(access: &Access, key: &ObjectKey, uid: &str, status: &PodStatus) {
+async fn write(access: &ApiClient, key: &ObjectKey, uid: &str, status: &PodStatus) {
     loop {
         let Outcome::Done { mut object, .. } =
             access.insist(Request::Get { key: key.clone() }).await

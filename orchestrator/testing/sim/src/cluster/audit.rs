@@ -5,7 +5,7 @@ use std::time::Duration;
 use podium_store::{Revision, StoreHandle, Watch, WatchError, WatchEvent};
 
 use super::{Cluster, SimStore};
-use crate::ledger::{Fact, Violation};
+use crate::consistency::{KeyChange, Violation};
 use crate::runtime::Sleep;
 
 /// How long an auditor waits that fell behind.
@@ -37,7 +37,7 @@ pub(super) async fn audit(cluster: Cluster, node: u16, store: SimStore) {
 
 async fn follow(cluster: &Cluster, who: &str, start: Revision, mut watch: Watch) -> WatchError {
     let mut done = start.0;
-    let mut facts: Vec<Fact> = Vec::new();
+    let mut facts: Vec<KeyChange> = Vec::new();
     let mut current = start.0;
     loop {
         let event = match watch.next().await {
@@ -53,7 +53,7 @@ async fn follow(cluster: &Cluster, who: &str, start: Revision, mut watch: Watch)
             finish(cluster, who, &mut done, (current, revision - 1), &mut facts);
             current = revision;
         }
-        facts.push(Fact {
+        facts.push(KeyChange {
             key: event.key.clone(),
             value: event.record.as_ref().map(|record| record.value.clone()),
         });
@@ -72,7 +72,7 @@ fn finish(
     who: &str,
     done: &mut u64,
     (current, through): (u64, u64),
-    facts: &mut Vec<Fact>,
+    facts: &mut Vec<KeyChange>,
 ) {
     while *done < through {
         *done += 1;

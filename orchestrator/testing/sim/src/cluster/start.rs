@@ -10,16 +10,16 @@ use podium_store::{
     TransactionId,
 };
 
-use super::{Cluster, Load, SimStore, audit};
-use crate::access::Access;
+use super::{Cluster, SimStore, WorkloadKind, audit};
 use crate::agent;
-use crate::drivers;
-use crate::executor::{self, Life};
-use crate::forming;
-use crate::lead;
-use crate::ledger::Violation;
-use crate::network::seam::NodeTransport;
-use crate::pulse::{Pulse, name_of};
+use crate::api_client::ApiClient;
+use crate::bootstrap;
+use crate::consistency::Violation;
+use crate::csi_drivers;
+use crate::executor::{self, Incarnation};
+use crate::heartbeat::{Heartbeats, name_of};
+use crate::leader;
+use crate::network::adapter::NodeTransport;
 use crate::runtime::{Sleep, spawn, spawn_in};
 use crate::upgrade;
 use crate::voters;
@@ -31,36 +31,40 @@ const RETRY: Duration = Duration::from_secs(1);
 const KEY_LIFE: Duration = Duration::from_secs(10);
 
 /// Starts everything that belongs to a life.
-pub(super) fn start(cluster: Cluster, life: Life) {
+pub(super) fn start(cluster: Cluster, life: Incarnation) {
     drop(spawn_in(life, async move { run(cluster, life).await }));
 }
 
-async fn run(cluster: Cluster, life: Life) {
+async fn run(cluster: Cluster, life: Incarnation) {
     let Some(store) = open(&cluster, life).await else { return };
     if cluster.setup.encrypts {
         drop(spawn(rotate(store.clone())));
     }
     match cluster.setup.load {
-        Load::Forming => {
+        WorkloadKind::Forming => {
             // Nobody speaks to the store of a machine that is no member.
-            if !forming::life::run(&cluster, life, &store).await {
+            if !bootstrap::boot::run(&cluster, life, &store).await {
                 return;
             }
             cluster.install(life, &store);
-            drop(spawn(forming::life::take_place(cluster.clone(), life.node, store.clone())));
+            drop(spawn(bootstrap::boot::take_place(cluster.clone(), life.node, store.clone())));
         }
-        Load::Store | Load::Orchestrator | Load::Workloads | Load::Tenants | Load::Claims => {
+        WorkloadKind::Store
+        | WorkloadKind::Orchestrator
+        | WorkloadKind::Workloads
+        | WorkloadKind::Tenants
+        | WorkloadKind::Claims => {
             cluster.install(life, &store);
             found(&cluster, &store).await;
         }
-        Load::Upgrade => {
+        WorkloadKind::Upgrade => {
             cluster.install(life, &store);
             found(&cluster, &store).await;
-            upgrade::life::begin(&cluster, life.node, &store);
+            upgrade::boot::begin(&cluster, life.node, &store);
         }
-        Load::Voters => {
+        WorkloadKind::Voters => {
             cluster.install(life, &store);
-            voters::life::begin(&cluster, life.node, &store).await;
+            voters::boot::begin(&cluster, life.node, &store).await;
         }
     }
     if cluster.setup.load.runs_pods() {
@@ -71,19 +75,19 @@ async fn run(cluster: Cluster, life: Life) {
 
 /// What the node program runs beside the store.
 fn orchestrate(cluster: &Cluster, node: u16, store: &SimStore) {
-    let pulse = Pulse::default();
+    let pulse = Heartbeats::default();
     cluster.hear_with(node, &pulse);
     drop(spawn(pulse.clone().beat(cluster.clone(), node)));
     drop(spawn(pulse.tables().clone().follow_slices(node, store.clone())));
     drop(spawn(pulse.tables().clone().follow_nodes(store.clone())));
-    drop(spawn(lead::run(cluster.clone(), node, store.clone(), pulse)));
+    drop(spawn(leader::run(cluster.clone(), node, store.clone(), pulse)));
     drop(spawn(give_keys(store.clone())));
     if let Some(host) = cluster.host(node) {
         let name = name_of(node);
         let user = User::system(&format!("node:{name}"));
-        let access = Access::new(cluster.clone(), node, user);
-        if cluster.setup.load == Load::Claims {
-            drop(spawn(drivers::open(cluster.clone(), name.clone(), access.clone())));
+        let access = ApiClient::new(cluster.clone(), node, user);
+        if cluster.setup.load == WorkloadKind::Claims {
+            drop(spawn(csi_drivers::open(cluster.clone(), name.clone(), access.clone())));
             drop(spawn(agent::disks::keep(cluster.clone(), node, host.clone())));
         }
         drop(spawn(agent::run(name, host, store.clone(), access)));
@@ -125,7 +129,7 @@ fn random(bytes: &mut [u8]) -> std::io::Result<()> {
 
 /// Opens the store, again and again while the disk has no room for it. A store that will not open for another reason
 /// although the others are well is a finding.
-async fn open(cluster: &Cluster, life: Life) -> Option<SimStore> {
+async fn open(cluster: &Cluster, life: Incarnation) -> Option<SimStore> {
     let disk = cluster.disk(life.node)?;
     let mut config = Config::new(cluster.member(life.node));
     config.bugs = cluster.setup.mistakes.store;

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
 
-use super::Life;
+use super::Incarnation;
 
 const MAIN: u64 = u64::MAX;
 const THAW: u64 = u64::MAX - 1;
 
 /// What runs next.
-pub(super) enum Pick {
+pub(super) enum NextTask {
     /// The harness's main future.
     Main,
     /// A task.
@@ -62,17 +62,17 @@ impl ReadyQueue {
     }
 
     fn unconditional(self: &Arc<Self>, id: u64) -> Waker {
-        Waker::from(Arc::new(Unconditional { id, ready: self.clone() }))
+        Waker::from(Arc::new(UnconditionalWaker { id, ready: self.clone() }))
     }
 }
 
 /// Wakes something that tolerates being polled twice.
-struct Unconditional {
+struct UnconditionalWaker {
     id: u64,
     ready: Arc<ReadyQueue>,
 }
 
-impl Wake for Unconditional {
+impl Wake for UnconditionalWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -111,7 +111,7 @@ struct Slot {
 }
 
 struct Task {
-    life: Life,
+    life: Incarnation,
     /// Empty while the task is being polled.
     future: Option<TaskFuture>,
     waker: Waker,
@@ -134,7 +134,7 @@ fn split(id: u64) -> (usize, u32) {
 impl TaskTable {
     pub(super) fn insert(
         &mut self,
-        life: Life,
+        life: Incarnation,
         future: TaskFuture,
         ready: &Arc<ReadyQueue>,
     ) -> Waker {
@@ -160,7 +160,7 @@ impl TaskTable {
         slot.task.as_mut()
     }
 
-    pub(super) fn life_of(&self, id: u64) -> Option<Life> {
+    pub(super) fn life_of(&self, id: u64) -> Option<Incarnation> {
         let (index, generation) = split(id);
         let slot = self.slots.get(index)?;
         if slot.generation != generation {
@@ -170,7 +170,7 @@ impl TaskTable {
     }
 
     /// Takes a task's future out for polling; wake-ups from here on queue it again.
-    pub(super) fn take(&mut self, id: u64) -> Option<(Life, TaskFuture, Waker)> {
+    pub(super) fn take(&mut self, id: u64) -> Option<(Incarnation, TaskFuture, Waker)> {
         let task = self.task(id)?;
         task.state.queued.store(false, Ordering::Relaxed);
         let future = task.future.take()?;
@@ -203,7 +203,7 @@ impl TaskTable {
     }
 
     /// Removes every task whose life matches and hands its futures out, to be dropped outside any borrow.
-    pub(super) fn take_all(&mut self, of: &impl Fn(Life) -> bool) -> Vec<TaskFuture> {
+    pub(super) fn take_all(&mut self, of: &impl Fn(Incarnation) -> bool) -> Vec<TaskFuture> {
         let doomed: Vec<usize> = self
             .slots
             .iter()

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use futures::FutureExt;
 use futures::channel::oneshot;
 
-use crate::executor::{self, Life};
+use crate::executor::{self, Incarnation};
 
 /// The task was dropped before it ended: its node crashed.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ where
 }
 
 /// Starts `future` as a task of `life`.
-pub fn spawn_in<F>(life: Life, future: F) -> JoinHandle<F::Output>
+pub fn spawn_in<F>(life: Incarnation, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
@@ -49,7 +49,7 @@ where
 }
 
 /// Runs `future` as a task of `life` and waits for its end, whichever way it comes.
-pub async fn join_in<F>(life: Life, future: F)
+pub async fn join_in<F>(life: Incarnation, future: F)
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,

@@ -28,9 +28,9 @@ fn lock<T>(shared: &Mutex<Queue<T>>) -> MutexGuard<'_, Queue<T>> {
 }
 
 /// Exists as long as any sender does.
-struct Alive<T>(Shared<T>);
+struct SenderGuard<T>(Shared<T>);
 
-impl<T> Drop for Alive<T> {
+impl<T> Drop for SenderGuard<T> {
     fn drop(&mut self) {
         let waker = {
             let mut queue = lock(&self.0);
@@ -44,13 +44,13 @@ impl<T> Drop for Alive<T> {
 }
 
 /// The sending half.
-pub struct Sender<T>(Arc<Alive<T>>);
+pub struct Sender<T>(Arc<SenderGuard<T>>);
 
 /// The receiving half.
 pub struct Receiver<T>(Shared<T>);
 
 /// A sender that does not keep the channel open.
-pub struct WeakSender<T>(Weak<Alive<T>>);
+pub struct WeakSender<T>(Weak<SenderGuard<T>>);
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
@@ -79,7 +79,7 @@ impl Mpsc for SimMpsc {
             senders: Vec::new(),
         };
         let shared = Arc::new(Mutex::new(queue));
-        (Sender(Arc::new(Alive(shared.clone()))), Receiver(shared))
+        (Sender(Arc::new(SenderGuard(shared.clone()))), Receiver(shared))
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Slots {
 
 /// What the machine does about its order.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Act {
+pub(crate) enum UpgradeAction {
     Nothing,
     Fetch(OsRelease),
     /// Go down, and come up with what is in the other slot.
@@ -83,7 +83,11 @@ impl Slots {
     }
 
     /// What there is to say of an order, and to do about it.
-    pub(super) fn follow(&self, order: Option<&OsOrder>, refuses: bool) -> (OsStatus, Act) {
+    pub(super) fn follow(
+        &self,
+        order: Option<&OsOrder>,
+        refuses: bool,
+    ) -> (OsStatus, UpgradeAction) {
         let slot = |release: &OsRelease, blessed| {
             let OsRelease { version, image } = release.clone();
             OsSlot { version, digest: image.digest, blessed }
@@ -93,26 +97,26 @@ impl Slots {
             other: self.other.as_ref().map(|other| slot(other, !self.failed)),
             ..OsStatus::default()
         };
-        let Some(order) = order else { return (status, Act::Nothing) };
+        let Some(order) = order else { return (status, UpgradeAction::Nothing) };
         status.generation = order.generation;
         let wanted = OsRelease { version: order.version.clone(), image: order.image.clone() };
         let has_it = self.other.as_ref().is_some_and(|other| order.is_for(other));
         let (phase, act) = match () {
-            () if !self.blessed => (OsPhase::Trying, Act::Nothing),
-            () if order.is_for(&self.running) => (OsPhase::Running, Act::Nothing),
+            () if !self.blessed => (OsPhase::Trying, UpgradeAction::Nothing),
+            () if order.is_for(&self.running) => (OsPhase::Running, UpgradeAction::Nothing),
             () if has_it && self.failed && self.tried == Some(order.generation) => {
                 status.message = "not blessed: it does not serve".to_owned();
-                (OsPhase::FellBack, Act::Nothing)
+                (OsPhase::FellBack, UpgradeAction::Nothing)
             }
-            () if has_it && order.boot => (OsPhase::Booting, Act::Boot),
-            () if has_it => (OsPhase::Staged, Act::Nothing),
+            () if has_it && order.boot => (OsPhase::Booting, UpgradeAction::Boot),
+            () if has_it => (OsPhase::Staged, UpgradeAction::Nothing),
             () if refuses => {
                 let [check, found, advice] =
                     ["drivers", "nvme is missing", "build it in"].map(str::to_owned);
                 status.refusals = vec![OsRefusal { check, found, advice }];
-                (OsPhase::Refused, Act::Nothing)
+                (OsPhase::Refused, UpgradeAction::Nothing)
             }
-            () => (OsPhase::Fetching, Act::Fetch(wanted)),
+            () => (OsPhase::Fetching, UpgradeAction::Fetch(wanted)),
         };
         status.phase = phase;
         (status, act)

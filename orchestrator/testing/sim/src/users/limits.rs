@@ -7,9 +7,9 @@ use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::{Map, Value, json};
 
-use super::{Users, draw};
-use crate::access::Request;
-use crate::executor::{self, Life};
+use super::{Users, generators};
+use crate::api_client::Request;
+use crate::executor::{self, Incarnation};
 use crate::runtime::spawn_in;
 
 /// A namespace without Deployments.
@@ -47,7 +47,7 @@ impl Users {
     pub(super) fn crowd(&self) {
         for _ in 0..executor::with(|core| 2 + core.below(5)) {
             let users = self.clone();
-            drop(spawn_in(Life::HARNESS, async move { users.squeeze_in().await }));
+            drop(spawn_in(Incarnation::HARNESS, async move { users.squeeze_in().await }));
         }
     }
 
@@ -58,9 +58,9 @@ impl Users {
             return self.delete_some(resource, NARROW).await;
         }
         let object = match index {
-            0 => draw::pod(NARROW),
-            1 => draw::config_map(NARROW),
-            _ => draw::service(NARROW),
+            0 => generators::pod(NARROW),
+            1 => generators::config_map(NARROW),
+            _ => generators::service(NARROW),
         };
         self.apply(resource, object).await;
     }

@@ -8,14 +8,14 @@ use podium_types::kinds::core::namespace::WEIGHT;
 use podium_types::kinds::metrics::summary::Summary;
 use serde_json::{Value, json};
 
-use super::draw::below;
+use super::generators::below;
 use super::{Users, namespace_object};
-use crate::access::Request;
 use crate::agent::host::NODE_MILLI_CPU;
+use crate::api_client::Request;
 use crate::cluster::Cluster;
-use crate::executor::{self, Life};
-use crate::ledger::Violation;
-use crate::rules::{is_deleting, number, text};
+use crate::consistency::Violation;
+use crate::executor::{self, Incarnation};
+use crate::invariants::{is_deleting, number, text};
 use crate::runtime::{Sleep, spawn_in};
 
 /// With the weights that they have in the end.
@@ -53,10 +53,9 @@ impl Users {
     /// Gives one of the tenants another weight.
     pub fn reweigh(&self) {
         let (access, (name, _)) = (self.access.clone(), TENANTS[below(3) as usize]);
-        drop(spawn_in(
-            Life::HARNESS,
-            async move { access.call(weighing(name, 1 + below(4))).await },
-        ));
+        drop(spawn_in(Incarnation::HARNESS, async move {
+            access.call(weighing(name, 1 + below(4))).await
+        }));
     }
 
     /// Five minutes after their weights are set, tenants have their shares to five per cent.

@@ -9,11 +9,11 @@ use podium_types::{GroupResource, Propagation};
 use serde_json::{Value, json};
 
 use super::Users;
-use super::draw::{self, below, one_in};
-use crate::access::Request;
+use super::generators::{self, below, one_in};
 use crate::agent::host::NODE_MILLI_CPU;
-use crate::executor::{self, Life};
-use crate::ledger::Violation;
+use crate::api_client::Request;
+use crate::consistency::Violation;
+use crate::executor::{self, Incarnation};
 use crate::runtime::{Sleep, spawn_in};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
@@ -25,7 +25,7 @@ impl Users {
     /// Starts one random action.
     pub fn run_workloads(&self) {
         let users = self.clone();
-        drop(spawn_in(Life::HARNESS, async move { users.touch_a_workload().await }));
+        drop(spawn_in(Incarnation::HARNESS, async move { users.touch_a_workload().await }));
     }
 
     async fn touch_a_workload(&self) {
@@ -42,9 +42,9 @@ impl Users {
             16..18 => {
                 self.change(JOBS, json!({"suspend": one_in(3), "parallelism": 1 + below(3)})).await;
             }
-            18 => self.end(STATEFUL_SETS, draw::propagation()).await,
+            18 => self.end(STATEFUL_SETS, generators::propagation()).await,
             19 => self.end(DAEMON_SETS, Propagation::Foreground).await,
-            20..22 => self.end(JOBS, draw::propagation()).await,
+            20..22 => self.end(JOBS, generators::propagation()).await,
             22..27 => self.end(PODS, Propagation::Background).await,
             27..29 => self.relabel().await,
             _ => self.push_in().await,
@@ -82,7 +82,7 @@ impl Users {
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "urgent"}, "value": 10,
         });
         self.apply(resources::PRIORITY_CLASSES, class).await;
-        let mut spec = draw::pod_spec("Never");
+        let mut spec = generators::pod_spec("Never");
         spec["priorityClassName"] = json!("urgent");
         spec["affinity"]["nodeAffinity"][REQUIRED] =
             json!({"nodeSelectorTerms": [self.first_node()]});
@@ -135,7 +135,7 @@ pub(super) fn object(version: &str, kind: &str, name: &str, spec: &Value) -> Val
 }
 
 pub(super) fn pod_spec(restart: &str) -> Value {
-    let mut spec = draw::pod_spec(restart);
+    let mut spec = generators::pod_spec(restart);
     // Whatever users leave behind fits on any node.
     spec["containers"][0]["resources"]["requests"]["cpu"] = json!("100m");
     spec["terminationGracePeriodSeconds"] = json!(1 + below(10));

@@ -6,8 +6,8 @@ use openraft::rt::AsyncRuntime;
 use podium_store::{Revision, StoreHandle, Watch, WatchError, WatchEvent};
 
 use crate::cluster::Cluster;
+use crate::consistency::Violation;
 use crate::executor;
-use crate::ledger::Violation;
 use crate::runtime::{SimRuntime, join_in};
 
 /// Watches on a random member for a while, in that member's life.

@@ -1,9 +1,9 @@
-//! What can be shown of the pages without a machine. That their `podium` is the real one's: `cli/podium/src/pages.rs`; that their commands do
+//! What can be shown of the pages without a machine. That their `podium` is the real one's: `cli/podium/src/doc_tests.rs`; that their commands do
 //! what they say: `podium-e2e docs`.
 
 use std::path::{Path, PathBuf};
 
-use podium_tidy::markdown::{self, Page, TASKS};
+use podium_tidy::markdown::{self, DocPage, TASKS};
 use podium_tidy::project;
 use podium_tidy::steps::{self, Step};
 
@@ -11,14 +11,14 @@ use podium_tidy::steps::{self, Step};
 const PROGRAMS: [&str; 8] = ["cat", "curl", "export", "kubectl", "ls", "podium", "sed", "tar"];
 
 /// The file that a link of `page` leads to, if there is one; and the heading that it names.
-fn target<'a>(page: &Page, link: &'a str) -> (Option<PathBuf>, Option<&'a str>) {
+fn target<'a>(page: &DocPage, link: &'a str) -> (Option<PathBuf>, Option<&'a str>) {
     let (file, anchor) = link.split_once('#').map_or((link, None), |(file, it)| (file, Some(it)));
     let own = project().join(&page.path);
     let path = if file.is_empty() { own } else { own.with_file_name("").join(file) };
     (path.canonicalize().ok(), anchor)
 }
 
-fn leads_somewhere(page: &Page, link: &str, all: &[Page]) -> bool {
+fn leads_somewhere(page: &DocPage, link: &str, all: &[DocPage]) -> bool {
     match target(page, link) {
         (None, _) => link.contains("://") || link.starts_with("mailto:"),
         (Some(_), None) => true,
@@ -37,7 +37,8 @@ fn every_link_leads_somewhere() {
         wrong.extend(dead.map(|link| format!("{}: {link}", page.path.display())));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    let page = Page::read(Path::new("docs/a.md"), "[1](rig.md#uefi) [2](rig.md#bios) ![3](b.png)");
+    let page =
+        DocPage::read(Path::new("docs/a.md"), "[1](rig.md#uefi) [2](rig.md#bios) ![3](b.png)");
     let found: Vec<_> = page.links.iter().map(|it| leads_somewhere(&page, it, &all)).collect();
     assert_eq!(found, [true, false, false]);
 }

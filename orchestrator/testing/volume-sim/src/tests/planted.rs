@@ -1,17 +1,17 @@
 //! Each mistake is found, by a seed and for what it does to the volume.
 
-use podium_replicated_volumes::bugs::{self, Bug};
+use podium_replicated_volumes::planted_bugs::{self, Bug};
 
-use crate::faults::Flaw;
-use crate::world::World;
+use crate::faults::KernelDefect;
+use crate::simulation::Simulation;
 
 const SEEDS: u64 = 3_000;
 
 /// The first world in which something is found that begins with one of these words.
-fn find(bug: Option<Bug>, flaw: Option<Flaw>, harms: &[&str]) -> World {
-    bugs::plant(bug);
+fn find(bug: Option<Bug>, flaw: Option<KernelDefect>, harms: &[&str]) -> Simulation {
+    planted_bugs::plant(bug);
     let found = (1..=SEEDS).find_map(|seed| {
-        let mut world = World::new(seed, None);
+        let mut world = Simulation::new(seed, None);
         world.flaw = flaw;
         world.live();
         let violation = world.report.violation.as_ref()?;
@@ -19,7 +19,7 @@ fn find(bug: Option<Bug>, flaw: Option<Flaw>, harms: &[&str]) -> World {
         is_harm.then(|| println!("{bug:?} {flaw:?}: seed {seed} {violation}"))?;
         Some(world)
     });
-    bugs::plant(None);
+    planted_bugs::plant(None);
     found.unwrap_or_else(|| panic!("{bug:?} {flaw:?} is not found in {SEEDS} seeds"))
 }
 
@@ -36,11 +36,11 @@ fn each_wrong_decision_damages_a_volume() {
 #[test]
 fn each_trap_of_the_kernel_damages_a_volume() {
     for flaw in [
-        Flaw::NoGates,
-        Flaw::Reconnects,
-        Flaw::OwnBitsForgotten,
-        Flaw::InSyncUnflushed,
-        Flaw::SeedWithoutRecovery,
+        KernelDefect::NoGates,
+        KernelDefect::Reconnects,
+        KernelDefect::OwnBitsForgotten,
+        KernelDefect::InSyncUnflushed,
+        KernelDefect::SeedWithoutRecovery,
     ] {
         find(None, Some(flaw), &DAMAGE);
     }

@@ -5,12 +5,12 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use podium_image::derive::Change;
 use podium_image::secure_boot::Signer;
-use podium_init::slots::Tries;
+use podium_init::slots::BootCounter;
 use podium_local_cluster::boot::OsImage;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::vm::{Board, Bus};
 use podium_qemu_tests::scenario::{Rig, podium, refused};
-use podium_qemu_tests::versions::{Next, Original};
+use podium_qemu_tests::versions::{BaseImage, NextVersion};
 
 use super::{Metal, to_ready};
 
@@ -58,7 +58,7 @@ fn is_opened(rig: &mut Rig) -> anyhow::Result<String> {
 fn an_upgrade_opens_it(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()> {
     let signer = Some(Signer::open(&metal.folder.join("key"))?);
     let image = OsImage::open(&metal.folder.join("image"))?;
-    let next = Next::changed(&image, Change { signer, ..Change::default() })?;
+    let next = NextVersion::changed(&image, Change { signer, ..Change::default() })?;
     next.hand_over(rig, 0)?;
     next.ask(rig)?;
     rig.wait_for_line(0, &[&format!("version {} is blessed", next.version)])?;
@@ -69,7 +69,7 @@ fn an_upgrade_opens_it(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()> {
 
 /// One that is signed, and has another letter in its command line since.
 fn a_changed_image_does_not_boot(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()> {
-    let original = Original::read(&OsImage::open(&metal.folder.join("image"))?)?;
+    let original = BaseImage::read(&OsImage::open(&metal.folder.join("image"))?)?;
     let (version, signer) = (original.later(2), Some(Signer::open(&metal.folder.join("key"))?));
     let command_line = "signed=yes".to_owned();
     let mut image =
@@ -77,7 +77,7 @@ fn a_changed_image_does_not_boot(metal: &Metal, rig: &mut Rig) -> anyhow::Result
     let at = image.windows(10).position(|it| it == b"signed=yes").context("no command line")?;
     image[at + 7..at + 10].copy_from_slice(b"not");
     rig.cluster.inject(&Fault::PowerOff(0))?;
-    rig.cluster.machine(0).put(version, &image, Tries { left: 1, done: 0 })?;
+    rig.cluster.machine(0).put(version, &image, BootCounter { left: 1, done: 0 })?;
     rig.cluster.power_on()?;
     let refusal = rig.wait_for_line(0, &[&format!("podium-{version}"), "Access Denied"])?;
     println!("a changed image: {}", refusal.trim());

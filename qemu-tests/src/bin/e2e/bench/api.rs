@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_local_cluster::process::Child;
 use serde_json::{Value, json};
 
@@ -74,7 +74,7 @@ fn round(program: &Path, folder: &Path) -> anyhow::Result<[f64; ROWS.len()]> {
     Ok([alone, together, gets, lists, median(&seen), quantile(&seen, 0.99), resident(&server)?])
 }
 
-pub(crate) fn start(program: &Path, folder: &Path) -> anyhow::Result<(Child, Https)> {
+pub(crate) fn start(program: &Path, folder: &Path) -> anyhow::Result<(Child, HttpsClient)> {
     let _ = std::fs::remove_dir_all(folder);
     let mut command = Command::new(program);
     command.arg("0").arg(folder).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -91,8 +91,13 @@ pub(crate) fn start(program: &Path, folder: &Path) -> anyhow::Result<(Child, Htt
     };
     let (authority, certificate) = (pem("certificate-authority")?, pem("client-certificate")?);
     let address = behind("https://")?.parse()?;
-    let api =
-        Https::with_client(address, "127.0.0.1", &authority, &certificate, &pem("client-key")?)?;
+    let api = HttpsClient::with_client(
+        address,
+        "127.0.0.1",
+        &authority,
+        &certificate,
+        &pem("client-key")?,
+    )?;
     Ok((server, api))
 }
 
@@ -102,7 +107,7 @@ pub(crate) fn config_map(name: &str) -> Value {
 
 /// Answers a second, when so many clients share so many requests: method, path and body by its number.
 pub(crate) fn rate(
-    api: &Https,
+    api: &HttpsClient,
     clients: usize,
     requests: usize,
     request: impl Fn(usize) -> (&'static str, String, Value) + Copy + Send,
@@ -127,7 +132,7 @@ pub(crate) fn rate(
 }
 
 /// Milliseconds from each write's beginning until each watcher has it.
-fn watch(api: &Https) -> anyhow::Result<Vec<f64>> {
+fn watch(api: &HttpsClient) -> anyhow::Result<Vec<f64>> {
     let list = api.get(LISTED)?.json()?;
     let from = list["metadata"]["resourceVersion"].as_str().context("a list has a revision")?;
     let path = format!("{LISTED}?watch=1&resourceVersion={from}");

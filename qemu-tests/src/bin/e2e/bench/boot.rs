@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use podium_image::newc::{self, Node};
+use podium_image::cpio::{self, Node};
 use podium_local_cluster::accelerator::Accelerator;
 use podium_local_cluster::console::{Console, tail};
 use podium_local_cluster::process::Child;
@@ -143,20 +143,20 @@ fn phase(line: &str) -> Option<(f64, &str, f64)> {
 
 /// Seconds until the program that does nothing is process 1.
 fn boot_bare(bench: &Bench) -> anyhow::Result<f64> {
-    let mut bare = Bare::start(bench, "bare", "")?;
+    let mut bare = BaselineVm::start(bench, "bare", "")?;
     let at = bare.process_1()?;
     bare.wait_off()?;
     Ok(at)
 }
 
 /// The image's kernel with `bare_init`: as much memory and as many processors, no disk and no link.
-pub(crate) struct Bare {
+pub(crate) struct BaselineVm {
     started: Instant,
     pub(crate) process: Child,
     pub(crate) console: PathBuf,
 }
 
-impl Bare {
+impl BaselineVm {
     /// `name` is one of several at a time; `words` go onto the kernel's command line.
     pub(crate) fn start(bench: &Bench, name: &str, words: &str) -> anyhow::Result<Self> {
         let console = bench.folder.join(format!("{name}.log"));
@@ -202,7 +202,7 @@ impl Bare {
 
 fn archive(program: &Path) -> anyhow::Result<Vec<u8>> {
     let program = std::fs::read(program)?;
-    Ok(newc::write(&newc::Tree::from([
+    Ok(cpio::write(&cpio::Tree::from([
         ("dev".to_owned(), Node::Folder(0o755)),
         ("dev/console".to_owned(), Node::Device(0o600, 5, 1)),
         ("init".to_owned(), Node::File(0o755, program)),

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use podium_local_cluster::{Cluster, ClusterOptions};
 
 use super::Bench;
-use super::boot::{Bare, follow};
+use super::boot::{BaselineVm, follow};
 use super::single_node::LIMIT;
 use super::statistics::{Table, spread};
 
@@ -67,12 +67,12 @@ fn boot_bare(bench: &Bench) -> anyhow::Result<f64> {
     let names = ["bare-1", "bare-2", "bare-3"];
     let mut machines = names
         .iter()
-        .map(|name| Bare::start(bench, name, ""))
+        .map(|name| BaselineVm::start(bench, name, ""))
         .collect::<anyhow::Result<Vec<_>>>()?;
     for machine in &machines {
         machine.process_1()?;
     }
     let at = started.elapsed().as_secs_f64();
-    machines.iter_mut().try_for_each(Bare::wait_off)?;
+    machines.iter_mut().try_for_each(BaselineVm::wait_off)?;
     Ok(at)
 }

@@ -1,7 +1,7 @@
 //! What custom kinds cost the API alone, beside a built-in one in the same server: objects of half a kilobyte, and definitions as large
 //! as those of the well-known operators.
 
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use serde_json::{Map, Value, json};
 
 use super::Bench;
@@ -59,7 +59,7 @@ fn round(bench: &Bench) -> anyhow::Result<[f64; ROWS.len()]> {
 
 /// Defines a kind in a group of its own, with so many fields more than are used, and makes objects of it; gives how many a second.
 fn use_kind(
-    api: &Https,
+    api: &HttpsClient,
     name: &str,
     fields: usize,
     rule: Option<&str>,

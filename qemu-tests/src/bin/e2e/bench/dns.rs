@@ -101,7 +101,7 @@ fn start(programs: &Path, tree: &Path, folder: &Path) -> anyhow::Result<Vec<Chil
         command.args(["--cpu-list", "0"]).arg(program).env("LD_LIBRARY_PATH", &libraries);
         command
     };
-    let mut ours = pinned(programs.join("examples/serve_names"));
+    let mut ours = pinned(programs.join("examples/serve_dns"));
     ours.arg(format!("127.0.0.1:{}", PORTS[0])).stdin(File::open(folder.join("services"))?);
     let mut knot = pinned(tree.join("usr/sbin/knotd"));
     knot.arg("-c").arg(folder.join("knot.conf"));

@@ -22,7 +22,7 @@ const AFTER: Duration = Duration::from_millis(100);
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// When something was answered, and when it was sent.
-type Answers = Arc<Mutex<Vec<(Instant, Instant)>>>;
+type ResponseTimes = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
 /// In milliseconds.
 pub(crate) fn gap(ports: &[u16], processes: &[Child], how: &str) -> anyhow::Result<f64> {
@@ -58,7 +58,7 @@ async fn longest_gap(
     others: &[Sender],
     leave: impl Future<Output = anyhow::Result<()>> + Send + 'static,
 ) -> anyhow::Result<Duration> {
-    let answers = Answers::default();
+    let answers = ResponseTimes::default();
     let lock = || answers.lock().unwrap_or_else(PoisonError::into_inner);
     let begun = Instant::now();
     let leaves = tokio::spawn(async move {

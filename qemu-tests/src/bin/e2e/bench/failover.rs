@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::{machine_name, parse_machine};
 use podium_local_cluster::{ClusterOptions, debian};
 use podium_qemu_tests::linearizability::longest_gap;
-use podium_qemu_tests::register_clients::{Clients, Load};
+use podium_qemu_tests::register_clients::{Clients, LoadProfile};
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 use serde_json::Value;
 
@@ -46,7 +46,7 @@ spec:
 const PODS: &str = "/api/v1/namespaces/default/pods?labelSelector=app%3Dspread";
 
 /// Seconds of one loss.
-struct Loss {
+struct FailoverTimes {
     gap: f64,
     bound: f64,
     running: f64,
@@ -76,8 +76,9 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         &["which", "longest gap between acknowledged writes", "replacement bound", "and Running"],
     );
     for (name, losses) in [("the leader", &leaders), ("another voter", &others)] {
-        let column =
-            |value: fn(&Loss) -> f64| spread(&losses.iter().map(value).collect::<Vec<_>>(), 1);
+        let column = |value: fn(&FailoverTimes) -> f64| {
+            spread(&losses.iter().map(value).collect::<Vec<_>>(), 1)
+        };
         let [gap, bound, running] =
             [column(|it| it.gap), column(|it| it.bound), column(|it| it.running)];
         table.row(&[name.to_owned(), gap, bound, running]);
@@ -104,11 +105,14 @@ fn simulated(bench: &Bench) -> anyhow::Result<String> {
 }
 
 /// Cuts a machine's power, waits until its pod runs elsewhere, and makes the cluster whole again.
-fn lose(rig: &mut Rig, victim: u16) -> anyhow::Result<Loss> {
+fn lose(rig: &mut Rig, victim: u16) -> anyhow::Result<FailoverTimes> {
     let before: BTreeSet<String> = pods(rig)?.iter().filter_map(uid).collect();
     let living: Vec<u16> = (0..MACHINES).filter(|index| *index != victim).collect();
-    let clients =
-        Clients::start(&mut rig.cluster, &living, Load { writers: 1, readers: 0, registers: 3 })?;
+    let clients = Clients::start(
+        &mut rig.cluster,
+        &living,
+        LoadProfile { writers: 1, readers: 0, registers: 3 },
+    )?;
     clients.wait_for_writes(20, LIMIT)?;
     let started = Instant::now();
     rig.cluster.machine(victim).cut_power()?;
@@ -134,7 +138,7 @@ fn lose(rig: &mut Rig, victim: u16) -> anyhow::Result<Loss> {
         Ok((nodes.len() == usize::from(MACHINES)).then_some(()))
     })?;
     eprintln!("losses: gap {gap:.1} s, bound after {bound:.1} s, Running after {running:.1} s");
-    Ok(Loss { gap, bound, running })
+    Ok(FailoverTimes { gap, bound, running })
 }
 
 /// Seconds from `started` until a pod is so.

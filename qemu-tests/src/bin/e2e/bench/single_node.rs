@@ -10,7 +10,7 @@ use podium_local_cluster::process::Child;
 use podium_qemu_tests::tools::Tool;
 
 use super::Bench;
-use super::boot::{Bare, follow};
+use super::boot::{BaselineVm, follow};
 use super::memory::{self, Memory};
 use super::statistics::{Table, judged, processor_seconds, quantile, spread};
 
@@ -42,7 +42,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
 }
 
 fn idle_bare(bench: &Bench) -> anyhow::Result<Vec<f64>> {
-    let bare = Bare::start(bench, "bare", "bare.stay")?;
+    let bare = BaselineVm::start(bench, "bare", "bare.stay")?;
     follow(&bare.console, |line| line.contains("bare: stays"))?;
     std::thread::sleep(SETTLE);
     idle_windows(bare.process.id())

@@ -10,7 +10,7 @@ use anyhow::ensure;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::Firmware;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
-use podium_qemu_tests::versions::{MACHINES, Next, blessed};
+use podium_qemu_tests::versions::{MACHINES, NextVersion, blessed};
 use serde_json::Value;
 
 use super::Bench;
@@ -41,7 +41,7 @@ spec:
 
 /// When a machine came how far, in seconds since the order.
 #[derive(Clone, Copy, Debug, Default)]
-struct Way {
+struct UpgradeTimeline {
     cordoned: Option<f64>,
     down: Option<f64>,
     up: Option<f64>,
@@ -54,7 +54,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let options = bench.options("bench-upgrade", COUNT)?;
     let mut rig = Rig::boot(&ClusterOptions { firmware: Firmware::Uefi, ..options })?;
     rig.wait_blessed(&bench.image.version()?.to_string())?;
-    let next = Next::after(&bench.image)?;
+    let next = NextVersion::after(&bench.image)?;
     next.hand_over(&mut rig, COUNT - 1)?;
     let ways = follow(&mut rig, &next)?;
     let all = ways.values().filter_map(|way| way.blessed).fold(0.0, f64::max);
@@ -80,10 +80,10 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
 }
 
 /// Asks for the version, and watches the machines until all have blessed it.
-fn follow(rig: &mut Rig, next: &Next) -> anyhow::Result<BTreeMap<String, Way>> {
+fn follow(rig: &mut Rig, next: &NextVersion) -> anyhow::Result<BTreeMap<String, UpgradeTimeline>> {
     let (started, limit) = (Instant::now(), rig.cluster.patient(LIMIT));
     next.ask(rig)?;
-    let mut ways = BTreeMap::<String, Way>::new();
+    let mut ways = BTreeMap::<String, UpgradeTimeline>::new();
     while ways.len() < usize::from(COUNT) || ways.values().any(|way| way.blessed.is_none()) {
         ensure!(started.elapsed() < limit, "the machines do not get there: {ways:?}");
         let at = started.elapsed().as_secs_f64();
@@ -100,7 +100,13 @@ fn follow(rig: &mut Rig, next: &Next) -> anyhow::Result<BTreeMap<String, Way>> {
     Ok(ways)
 }
 
-fn note(way: &mut Way, machine: &Value, is_cordoned: bool, next: &Next, at: f64) {
+fn note(
+    way: &mut UpgradeTimeline,
+    machine: &Value,
+    is_cordoned: bool,
+    next: &NextVersion,
+    at: f64,
+) {
     let os = &machine["status"]["os"];
     if is_cordoned {
         way.cordoned.get_or_insert(at);

@@ -1,12 +1,12 @@
 //! What is wrong with versions that must not stay, and what the machine has to say about it.
 
 use anyhow::Context as _;
+use podium_image::cpio::{Node, Tree};
 use podium_image::derive::faulty::{
     dies_writing, ends, hanging_driver, hanging_phase, hangs, occupies, phases_of,
 };
-use podium_image::derive::{Change, Damage};
-use podium_image::newc::{Node, Tree};
-use podium_qemu_tests::versions::Original;
+use podium_image::derive::{Change, Corruption};
+use podium_qemu_tests::versions::BaseImage;
 
 /// A version that does not serve.
 pub(crate) struct Case {
@@ -14,12 +14,12 @@ pub(crate) struct Case {
     what: &'static str,
     /// In which phase of the boot, if that is told.
     phase: Option<String>,
-    make: fn(&Original, &Case) -> anyhow::Result<Change>,
+    make: fn(&BaseImage, &Case) -> anyhow::Result<Change>,
     /// How often it is tried. Three times is the rule; what takes minutes is tried once.
     pub(crate) tries: u16,
     /// Words of the reason that the machine keeps.
     pub(crate) why: &'static str,
-    pub(crate) around: Around,
+    pub(crate) around: ExtraFault,
 }
 
 impl Case {
@@ -31,14 +31,14 @@ impl Case {
     }
 
     /// The version's file.
-    pub(crate) fn image(&self, original: &Original) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn image(&self, original: &BaseImage) -> anyhow::Result<Vec<u8>> {
         original.derive((self.make)(original, self)?)
     }
 }
 
 /// What is wrong besides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Around {
+pub(crate) enum ExtraFault {
     Nothing,
     /// Only half of the file is on the disk.
     FileIsCutOff,
@@ -54,7 +54,7 @@ const USUAL: Case = Case {
     make: |_, _| Ok(Change::default()),
     tries: 1,
     why: "",
-    around: Around::Nothing,
+    around: ExtraFault::Nothing,
 };
 
 const NODE_ITSELF: &str = "/node-itself";
@@ -62,7 +62,7 @@ const NODE_ITSELF: &str = "/node-itself";
 const UNGUARDED_UNTIL: &str = "watchdog";
 
 /// Those of [`CASES`], and one for each phase of the boot that the image has.
-pub(crate) fn all(original: &Original) -> anyhow::Result<Vec<Case>> {
+pub(crate) fn all(original: &BaseImage) -> anyhow::Result<Vec<Case>> {
     let phases = phases_of(file(&mut original.root()?, "init")?)?;
     let last = phases.iter().position(|it| it == UNGUARDED_UNTIL).context(UNGUARDED_UNTIL)?;
     let hangs = phases.into_iter().enumerate().map(|(number, phase)| Case {
@@ -92,12 +92,12 @@ const CASES: [Case; 15] = [
     Case {
         what: "its file is cut off",
         why: "its file is damaged",
-        around: Around::FileIsCutOff,
+        around: ExtraFault::FileIsCutOff,
         ..USUAL
     },
     Case {
         what: "its initramfs does not unpack",
-        make: |_, _| Ok(Change { damage: Some(Damage::Initramfs), ..line("panic=1") }),
+        make: |_, _| Ok(Change { damage: Some(Corruption::Initramfs), ..line("panic=1") }),
         why: "panic: VFS: Unable to mount root fs",
         ..USUAL
     },
@@ -132,7 +132,7 @@ const CASES: [Case; 15] = [
         what: "a driver that pods need hangs, and STATE is full",
         make: |original, _| changed(original, |root| hang(root, "overlay")),
         why: "the watchdog reset it",
-        around: Around::StateIsFull,
+        around: ExtraFault::StateIsFull,
         ..USUAL
     },
     Case {
@@ -183,7 +183,7 @@ const CASES: [Case; 15] = [
     Case {
         what: "it never catches up",
         why: "not blessed: it does not have the cluster's state",
-        around: Around::CableIsCut,
+        around: ExtraFault::CableIsCut,
         ..USUAL
     },
 ];
@@ -195,7 +195,7 @@ fn line(words: &str) -> Change {
 
 /// Another root file system.
 fn changed(
-    original: &Original,
+    original: &BaseImage,
     change: impl FnOnce(&mut Tree) -> anyhow::Result<()>,
 ) -> anyhow::Result<Change> {
     let mut root = original.root()?;

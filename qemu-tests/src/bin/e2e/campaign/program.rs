@@ -28,7 +28,7 @@ pub(crate) enum Variable {
 
 /// What `make campaign` has built.
 #[derive(clap::Args)]
-pub(crate) struct Built {
+pub(crate) struct BuildArtifacts {
     /// The image's folder.
     #[arg(long)]
     image: PathBuf,
@@ -50,7 +50,12 @@ impl Program {
     }
 
     /// What puts so many cases to the proof, from the first on.
-    pub(crate) fn command(&self, built: &Built, first: u64, cases: u64) -> anyhow::Result<Command> {
+    pub(crate) fn command(
+        &self,
+        built: &BuildArtifacts,
+        first: u64,
+        cases: u64,
+    ) -> anyhow::Result<Command> {
         let (first, cases) = (first.to_string(), cases.to_string());
         let mut command = Command::new(match self {
             Self::Simulator(_) => built.simulator.clone(),
@@ -79,7 +84,7 @@ impl Program {
     }
 }
 
-impl Built {
+impl BuildArtifacts {
     fn find(&self, name: &str) -> anyhow::Result<PathBuf> {
         let file = self.artifacts.display();
         let said = std::fs::read_to_string(&self.artifacts).with_context(|| file.to_string())?;

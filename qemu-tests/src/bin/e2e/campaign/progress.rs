@@ -15,11 +15,11 @@ const LINES_KEPT: usize = 6;
 
 /// All campaigns, by name.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Progress(BTreeMap<String, Campaign>);
+pub(crate) struct Progress(BTreeMap<String, SuiteProgress>);
 
 /// One of them.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Campaign {
+pub(crate) struct SuiteProgress {
     /// The first case that nobody has tried.
     pub(crate) next: u64,
     seconds: u64,
@@ -53,8 +53,8 @@ impl Progress {
         std::fs::rename(&fresh, path).with_context(|| path.display().to_string())
     }
 
-    pub(crate) fn of(&mut self, name: &str) -> &mut Campaign {
-        let new = || Campaign { next: FIRST, seconds: 0, findings: Vec::new() };
+    pub(crate) fn of(&mut self, name: &str) -> &mut SuiteProgress {
+        let new = || SuiteProgress { next: FIRST, seconds: 0, findings: Vec::new() };
         self.0.entry(name.to_owned()).or_insert_with(new)
     }
 
@@ -72,7 +72,7 @@ impl Progress {
     }
 }
 
-impl Campaign {
+impl SuiteProgress {
     pub(crate) fn advance(&mut self, cases: u64, took: Duration, finding: Option<Finding>) {
         self.next += cases;
         self.seconds += took.as_secs();

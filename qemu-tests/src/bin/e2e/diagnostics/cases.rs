@@ -4,13 +4,13 @@
 
 use anyhow::ensure;
 use podium_local_cluster::fault::Fault;
-use podium_local_cluster::links::{End, LinkFault, Path};
+use podium_local_cluster::links::{LinkEnd, LinkFault, Path};
 use podium_qemu_tests::scenario::refused;
 use serde_json::{Value, json};
 
-use super::environment::{ALL, Stage};
+use super::environment::{ALL, Fixture};
 
-pub(crate) type Act = fn(&mut Stage) -> anyhow::Result<()>;
+pub(crate) type FaultAction = fn(&mut Fixture) -> anyhow::Result<()>;
 
 /// One fault. In texts, `VICTIM` and `OTHER` stand for machines.
 pub(crate) struct Case {
@@ -24,11 +24,11 @@ pub(crate) struct Case {
     /// Whether finding it is waiting, for times that `timings.factor` makes longer.
     pub(crate) waits: bool,
     /// When this returns the fault is there, and the seconds count.
-    pub(crate) inject: Act,
+    pub(crate) inject: FaultAction,
     /// Between two looks.
-    pub(crate) meanwhile: Act,
+    pub(crate) meanwhile: FaultAction,
     /// Also after a failure of `inject`.
-    pub(crate) heal: Act,
+    pub(crate) heal: FaultAction,
 }
 
 const WORKLOAD: Case = Case {
@@ -263,7 +263,7 @@ fn take_the_port(pod: &mut Value) {
 }
 
 /// All but 200 MiB of 8 GiB, by a pod that is not evicted for it: the node would then keep pods away for five minutes.
-fn fill_the_disk(stage: &mut Stage) -> anyhow::Result<()> {
+fn fill_the_disk(stage: &mut Fixture) -> anyhow::Result<()> {
     stage.run("exec sleep 1000000", |pod| {
         pod["priorityClassName"] = json!("system-node-critical");
         pod["volumes"] = json!([{"name": "fill", "emptyDir": {}}]);
@@ -274,12 +274,16 @@ fn fill_the_disk(stage: &mut Stage) -> anyhow::Result<()> {
     )
 }
 
-fn between_followers(stage: &Stage) -> Path {
-    Path { from: End::Machine(stage.victim), to: Some(End::Machine(stage.other)), one_way: false }
+fn between_followers(stage: &Fixture) -> Path {
+    Path {
+        from: LinkEnd::Machine(stage.victim),
+        to: Some(LinkEnd::Machine(stage.other)),
+        one_way: false,
+    }
 }
 
 /// The clock is wrong from when the machine has asked its time server.
-fn set_the_clock_ahead(stage: &mut Stage) -> anyhow::Result<()> {
+fn set_the_clock_ahead(stage: &mut Fixture) -> anyhow::Result<()> {
     let victim = stage.victim;
     let is_the_step = |line: &str| {
         let by = line.split_once("it was off by ").and_then(|(_, rest)| rest.split(' ').next());
@@ -293,7 +297,7 @@ fn set_the_clock_ahead(stage: &mut Stage) -> anyhow::Result<()> {
 }
 
 /// A disk that nobody uses is not slow for anybody.
-fn write_something(stage: &mut Stage) -> anyhow::Result<()> {
+fn write_something(stage: &mut Fixture) -> anyhow::Result<()> {
     for _ in 0..2 {
         let now = jiff::Timestamp::now().to_string();
         let map = json!({"metadata": {"name": "busy"}, "data": {"now": now}});

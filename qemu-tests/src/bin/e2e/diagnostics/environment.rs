@@ -22,7 +22,7 @@ const USERS: &str = "ada:$2b$04$abcdefghijklmnopqrstuuinwY/tkBVrn3xrxQI/TgnMHhkv
 const ANSWER: Duration = Duration::from_secs(30);
 
 /// See the module.
-pub(crate) struct Stage {
+pub(crate) struct Fixture {
     pub(crate) rig: Rig,
     /// Whom it happens to: neither the leader nor n1, which is asked.
     pub(crate) victim: u16,
@@ -32,7 +32,7 @@ pub(crate) struct Stage {
     _private: Registry,
 }
 
-impl Stage {
+impl Fixture {
     /// `real_timings`: the machines are no more patient than real ones, however slow they are.
     pub(crate) fn boot(real_timings: bool) -> anyhow::Result<Self> {
         let options = blank("troubles")?;

@@ -10,11 +10,12 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::cluster::GATEWAY;
 use podium_local_cluster::debian;
 use podium_qemu_tests::scenario::{Rig, blank, podium, refused};
-use podium_qemu_tests::suite::{Story, print_time};
+use podium_qemu_tests::suite::{ExtendedScenario, print_time};
 use podium_switch::OutsidePort;
 use serde_json::{Value, json};
 
-pub(crate) const STORIES: &[Story] = &[("backup_brings_a_destroyed_cluster_back", brought_back)];
+pub(crate) const STORIES: &[ExtendedScenario] =
+    &[("backup_brings_a_destroyed_cluster_back", brought_back)];
 
 /// Of the bucket, on the rig's gateway.
 const S3_PORT: u16 = 9000;
@@ -95,7 +96,7 @@ spec:
 "#;
 
 /// What has to be the same afterwards.
-struct Before {
+struct Baseline {
     sums: String,
     node: String,
     authority: String,
@@ -151,11 +152,11 @@ fn hold_lasts_until_take_over(rig: &mut Rig) -> anyhow::Result<()> {
     rig.until("a node to announce the address", |rig| Ok((!nodes(rig)?.is_empty()).then_some(())))
 }
 
-fn run_shop(rig: &mut Rig) -> anyhow::Result<Before> {
+fn run_shop(rig: &mut Rig) -> anyhow::Result<Baseline> {
     rig.apply(SHOP)?;
     serves(rig)?;
     let fill = "for it in local mirrored; do dd if=/dev/urandom of=/$it/goods bs=1M count=4 2>/dev/null; done";
-    Ok(Before {
+    Ok(Baseline {
         sums: rig.strict_shell(NAMESPACE, "db-0", &format!("{fill}; {SUMS}"))?,
         node: rig.field(NAMESPACE, "pod/db-0", ".spec.nodeName")?,
         authority: rig.cluster.authority_of(0)?,
@@ -200,7 +201,7 @@ fn back_up(rig: &Rig, bucket: &s3::Server, key: &str) -> anyhow::Result<()> {
 }
 
 /// The first attempt is cut short by a chunk of a volume that is missing for a while. The volumes go to the machine of the other name.
-fn restore(rig: &mut Rig, bucket: &s3::Server, key: &str, before: &Before) -> anyhow::Result<()> {
+fn restore(rig: &mut Rig, bucket: &s3::Server, key: &str, before: &Baseline) -> anyhow::Result<()> {
     let place = format!("{}={}", before.node, if before.node == "n1" { "n2" } else { "n1" });
     let endpoint = format!("http://{}", bucket.address);
     let words = [
@@ -237,7 +238,7 @@ fn restore(rig: &mut Rig, bucket: &s3::Server, key: &str, before: &Before) -> an
     rig.wait_ready()
 }
 
-fn is_back(rig: &mut Rig, before: &Before) -> anyhow::Result<()> {
+fn is_back(rig: &mut Rig, before: &Baseline) -> anyhow::Result<()> {
     ensure!(rig.cluster.authority_of(0)? == before.authority, "the authority is another");
     serves(rig)?;
     ensure!(

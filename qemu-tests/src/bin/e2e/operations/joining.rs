@@ -7,16 +7,16 @@ use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::linearizability;
-use podium_qemu_tests::register_clients::{Clients, Load};
+use podium_qemu_tests::register_clients::{Clients, LoadProfile};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, blank};
-use podium_qemu_tests::suite::{Story, print_time};
+use podium_qemu_tests::suite::{ExtendedScenario, print_time};
 
-pub(crate) const STORIES: &[Story] = &[
+pub(crate) const STORIES: &[ExtendedScenario] = &[
     ("joining: a token admits one, and what is removed stays out", a_token_admits_one),
     ("joining: the cluster's token is changed under clients", the_token_is_changed),
 ];
 
-const LOAD: Load = Load { writers: 1, readers: 1, registers: 3 };
+const LOAD: LoadProfile = LoadProfile { writers: 1, readers: 1, registers: 3 };
 /// Before and after whatever happens.
 const WRITES: u64 = 20;
 /// 256 bits that are not the rig's.

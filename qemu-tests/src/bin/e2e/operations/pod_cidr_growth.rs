@@ -3,9 +3,10 @@
 use anyhow::ensure;
 use podium_local_cluster::cluster::ClusterOptions;
 use podium_qemu_tests::scenario::{Rig, blank, client_on, project};
-use podium_qemu_tests::suite::Story;
+use podium_qemu_tests::suite::ExtendedScenario;
 
-pub(crate) const STORIES: &[Story] = &[("a_full_pod_network_grows_under_its_pods", story)];
+pub(crate) const STORIES: &[ExtendedScenario] =
+    &[("a_full_pod_network_grows_under_its_pods", story)];
 
 /// Takes the last part of the first network.
 const PLACEHOLDER: &str = "{apiVersion: v1, kind: Node, metadata: {name: placeholder}}";

@@ -9,9 +9,9 @@ use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::vm::Vm;
 use podium_qemu_tests::scenario::{Rig, blank, client_on};
-use podium_qemu_tests::suite::{Story, print_time};
+use podium_qemu_tests::suite::{ExtendedScenario, print_time};
 
-pub(crate) const STORIES: &[Story] = &[
+pub(crate) const STORIES: &[ExtendedScenario] = &[
     ("idle_machines_write_next_to_nothing", idle_machines_write_next_to_nothing),
     ("voters_with_dying_disks_step_back_and_say_so", voters_with_dying_disks_step_back_and_say_so),
 ];

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, ensure};
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_qemu_tests::postgres::Database;
@@ -103,7 +103,7 @@ fn with_api_writes(
     Ok(acknowledged.len())
 }
 
-fn create_secrets(api: &Https, stop: &AtomicBool) -> Vec<String> {
+fn create_secrets(api: &HttpsClient, stop: &AtomicBool) -> Vec<String> {
     let mut acknowledged = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let name = format!("write-{}", jiff::Timestamp::now().as_microsecond());

@@ -2,12 +2,13 @@
 
 use anyhow::Context as _;
 use podium_local_cluster::ClusterOptions;
-use podium_local_cluster::write_cache::Chance;
-use podium_qemu_tests::postgres::{Database, Loss};
+use podium_local_cluster::write_cache::Rng;
+use podium_qemu_tests::postgres::{Database, MachineFault};
 use podium_qemu_tests::scenario::Rig;
 
 /// A cluster for each such round: a machine that dies often is on probation for minutes.
-const ROUND: [Loss; 4] = [Loss::Power, Loss::Cable, Loss::AllCopies, Loss::Pause];
+const ROUND: [MachineFault; 4] =
+    [MachineFault::Power, MachineFault::Cable, MachineFault::AllCopies, MachineFault::Pause];
 
 /// Which losses.
 #[derive(clap::Parser)]
@@ -34,7 +35,7 @@ pub(crate) fn count(&Cases { first, cases }: &Cases) -> anyhow::Result<()> {
 fn round(rig: &mut Rig, numbers: &[usize]) -> anyhow::Result<()> {
     let database = Database::start(rig)?;
     for number in numbers {
-        let (loss, mut chance) = (ROUND[number % ROUND.len()], Chance::new(*number as u64));
+        let (loss, mut chance) = (ROUND[number % ROUND.len()], Rng::new(*number as u64));
         let lost = database.lose(rig, loss, &mut chance);
         lost.and_then(|lost| database.mend(rig, loss, lost))
             .with_context(|| format!("loss {number}: {loss:?}"))?;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::{LinkFault, machine_name};
-use podium_qemu_tests::scenario::{POD_LIMIT, Replicated, Rig, Scenario, frozen, refused};
+use podium_qemu_tests::scenario::{POD_LIMIT, ReplicaStatus, Rig, Scenario, frozen, refused};
 
 use super::{claim, pod};
 
@@ -120,7 +120,7 @@ fn copies_go(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 /// How many bytes a copy is told to lack; none only if it is in sync.
-fn lacks(volume: &Replicated, machine: u16) -> u64 {
+fn lacks(volume: &ReplicaStatus, machine: u16) -> u64 {
     if volume.in_sync.contains(&machine) {
         return 0;
     }

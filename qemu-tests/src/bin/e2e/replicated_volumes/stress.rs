@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::ClusterOptions;
-use podium_local_cluster::links::{End, LinkFault, Path, machine_name};
-use podium_local_cluster::write_cache::Chance;
+use podium_local_cluster::links::{LinkEnd, LinkFault, Path, machine_name};
+use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::postgres::{CLAIM, Database, POD};
 use podium_qemu_tests::scenario::{Rig, blank, client_on, frozen, refused};
 use podium_qemu_tests::suite::print_time;
 use serde_json::json;
 
 /// A part of a story. It finds all machines on and all copies in sync, and leaves them so.
-type Part = (&'static str, fn(&mut Rig, &Database) -> anyhow::Result<()>);
+type StressStep = (&'static str, fn(&mut Rig, &Database) -> anyhow::Result<()>);
 
 /// Where copies are offered, as `/proc/net/tcp` writes it: 4420.
 const PORT_IN_HEX: &str = "1144";
@@ -55,7 +55,7 @@ pub(crate) fn broken_disks() -> anyhow::Result<()> {
     )
 }
 
-fn tell(rig: &mut Rig, parts: &[Part]) -> anyhow::Result<()> {
+fn tell(rig: &mut Rig, parts: &[StressStep]) -> anyhow::Result<()> {
     let database = Database::start(rig).with_context(|| rig.cluster.consoles())?;
     let wanted = std::env::var("PODIUM_SCENARIOS").unwrap_or_default();
     for (name, part) in parts.iter().filter(|it| wanted.split(',').any(|text| it.0.contains(text)))
@@ -150,14 +150,15 @@ fn shutdown_while_a_gate_holds(rig: &mut Rig, database: &Database) -> anyhow::Re
 /// The half-made copy is not opened. When the writer is back it is finished, and then it has everything.
 fn the_writer_dies_during_a_resync(rig: &mut Rig, database: &Database) -> anyhow::Result<()> {
     let [writer, other, _] = roles(rig, database)?;
-    let mut chance = Chance::new(rig.cluster.seed());
+    let mut chance = Rng::new(rig.cluster.seed());
     rig.cluster.change_links(&LinkFault::Isolate(other))?;
     rig.wait_for_volume(CLAIM, "the copy to be stale", |it| it.in_sync == [writer])?;
     let write =
         "dd if=/dev/urandom of=/data/ballast bs=1M count=40 conv=fsync; md5sum /data/ballast";
     let sum = rig.until("the ballast", |rig| rig.strict_shell("default", POD, write).map(Some))?;
     // Each piece of the resync takes a round trip, so it lasts until it is seen.
-    let path = Path { from: End::Machine(writer), to: Some(End::Machine(other)), one_way: true };
+    let path =
+        Path { from: LinkEnd::Machine(writer), to: Some(LinkEnd::Machine(other)), one_way: true };
     rig.cluster.change_links(&LinkFault::Heal(None))?;
     let (delay, jitter) = (Duration::from_millis(150), Duration::ZERO);
     rig.cluster.change_links(&LinkFault::Delay { path, delay, jitter })?;
@@ -208,7 +209,7 @@ fn the_writers_breaks(rig: &mut Rig, database: &Database) -> anyhow::Result<()> 
     let [writer, ..] = roles(rig, database)?;
     breaks(rig, database, writer)?;
     database.verify(rig)?;
-    database.cut_power(rig, &[writer], &mut Chance::new(rig.cluster.seed()))?;
+    database.cut_power(rig, &[writer], &mut Rng::new(rig.cluster.seed()))?;
     database.verify(rig).map(drop)
 }
 

@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use anyhow::ensure;
 use podium_init::config::document::{Document, Link, Network, Port};
-use podium_local_cluster::links::{End, LinkFault, Path};
+use podium_local_cluster::links::{LinkEnd, LinkFault, Path};
 use podium_qemu_tests::scenario::{Rig, Scenario, blank, client_on};
-use podium_qemu_tests::suite::{Story, print_time};
+use podium_qemu_tests::suite::{ExtendedScenario, print_time};
 
-pub(crate) const STORIES: &[Story] =
+pub(crate) const STORIES: &[ExtendedScenario] =
     &[("changing-network", a_network_changes_under_way), ("ipv6-alone", a_machine_has_ipv6_alone)];
 
 const SCENARIOS: [Scenario; 2] = [
@@ -51,7 +51,7 @@ fn wait_for_mtu(rig: &mut Rig, pod: &str, bytes: &str) -> anyhow::Result<()> {
 }
 
 fn a_narrow_link_comes_and_goes(rig: &mut Rig) -> anyhow::Result<()> {
-    let path = Path { from: End::Machine(0), to: Some(End::Machine(1)), one_way: false };
+    let path = Path { from: LinkEnd::Machine(0), to: Some(LinkEnd::Machine(1)), one_way: false };
     for (fault, bytes) in [(LinkFault::Mtu(path, 1400), "1340"), (LinkFault::Heal(None), "1440")] {
         rig.cluster.change_links(&fault)?;
         let begun = Instant::now();

@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, SHOP, Visitor, blank};
-use podium_qemu_tests::suite::Story;
+use podium_qemu_tests::scenario::{GatewayClient, POD_LIMIT, Rig, SHOP, blank};
+use podium_qemu_tests::suite::ExtendedScenario;
 
-pub(crate) const STORIES: &[Story] = &[("gateway-under-load", no_visitor_of_the_gateway_notices)];
+pub(crate) const STORIES: &[ExtendedScenario] =
+    &[("gateway-under-load", no_visitor_of_the_gateway_notices)];
 
 /// Between two requests of a visitor: the machines are emulated, and have more to do.
 const PACE: Duration = Duration::from_millis(20);
@@ -33,7 +34,7 @@ fn no_visitor_of_the_gateway_notices() -> anyhow::Result<()> {
     })
 }
 
-fn keep_asking(mut visitor: Visitor, is_over: &AtomicBool) -> anyhow::Result<String> {
+fn keep_asking(mut visitor: GatewayClient, is_over: &AtomicBool) -> anyhow::Result<String> {
     let (mut count, mut longest, mut last) = (0, Duration::ZERO, String::new());
     while !is_over.load(Ordering::Relaxed) {
         let asked = Instant::now();

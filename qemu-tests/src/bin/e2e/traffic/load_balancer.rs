@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::{machine_name, parse_machine};
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, blank};
-use podium_qemu_tests::suite::Story;
+use podium_qemu_tests::suite::ExtendedScenario;
 use podium_switch::OutsidePort;
 use serde_json::{Value, json};
 
 use self::bird::{Bird, INNER_ASN, OUTER_ASN};
 
-pub(crate) const STORIES: &[Story] = &[
+pub(crate) const STORIES: &[ExtendedScenario] = &[
     ("balancer: an address outlives its node", an_address_outlives_its_node),
     ("balancer: BIRD takes routes of both families", bird::takes_routes_of_both_families),
     ("balancer: a node in a cloud, with a router", a_node_in_a_cloud_with_a_router),

@@ -10,12 +10,12 @@ use std::time::Instant;
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, blank};
-use podium_qemu_tests::suite::Story;
+use podium_qemu_tests::suite::ExtendedScenario;
 use serde_json::{Value, json};
 
-use model::{KEYS, NAMESPACES, PORTS, World, namespace_of, ports_of};
+use model::{KEYS, NAMESPACES, PORTS, PolicyModel, namespace_of, ports_of};
 
-pub(crate) const STORIES: &[Story] = &[("policies", random_policies_on_two_machines)];
+pub(crate) const STORIES: &[ExtendedScenario] = &[("policies", random_policies_on_two_machines)];
 
 const MATRICES: u64 = 4;
 const PODS: usize = 6;
@@ -62,7 +62,7 @@ fn start_pods(rig: &mut Rig) -> anyhow::Result<Vec<Vec<IpAddr>>> {
     (0..PODS).map(addresses).collect()
 }
 
-fn enforce(rig: &Rig, world: &World) -> anyhow::Result<()> {
+fn enforce(rig: &Rig, world: &PolicyModel) -> anyhow::Result<()> {
     rig.kubectl.run(&["delete", "networkpolicies", "--all", "--all-namespaces"])?;
     let pods = world
         .pods
@@ -98,7 +98,7 @@ fn random_policies_on_two_machines() -> anyhow::Result<()> {
     let addresses = start_pods(&mut rig)?;
     let servers = addresses.concat();
     for seed in (0..MATRICES).map(|it| rig.cluster.seed().wrapping_add(it)).collect::<Vec<_>>() {
-        let (world, begun) = (World::draw(seed, &addresses, &[]), Instant::now());
+        let (world, begun) = (PolicyModel::draw(seed, &addresses, &[]), Instant::now());
         enforce(&rig, &world)?;
         let mut allowed = 0;
         for (number, own) in addresses.iter().enumerate() {

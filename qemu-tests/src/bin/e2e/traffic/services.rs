@@ -6,12 +6,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_client::https::{Https, Session};
+use podium_client::https::{HttpsClient, Session};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, blank};
-use podium_qemu_tests::suite::Story;
+use podium_qemu_tests::suite::ExtendedScenario;
 use serde_json::{Value, json};
 
-pub(crate) const STORIES: &[Story] = &[
+pub(crate) const STORIES: &[ExtendedScenario] = &[
     ("endpoint-among-1k", || one_endpoint_among(1000)),
     ("endpoint-among-10k", || one_endpoint_among(10_000)),
 ];
@@ -31,7 +31,7 @@ fn slice(index: usize, last: usize) -> Value {
         "addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": endpoints})
 }
 
-fn fill(api: &Https, count: usize) -> anyhow::Result<()> {
+fn fill(api: &HttpsClient, count: usize) -> anyhow::Result<()> {
     let write = |first: usize| {
         let mut session = api.session()?;
         for index in (first..count).step_by(WRITERS) {

@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_local_cluster::links::{End, LinkFault, Path, machine_name};
+use podium_local_cluster::links::{LinkEnd, LinkFault, Path, machine_name};
 use podium_local_cluster::topology::Subnet;
 use podium_qemu_tests::scenario::{Rig, Scenario, blank};
-use podium_qemu_tests::suite::{Story, print_time};
+use podium_qemu_tests::suite::{ExtendedScenario, print_time};
 
-pub(crate) const STORIES: &[Story] = &[("subnets", four_machines_on_three_subnets)];
+pub(crate) const STORIES: &[ExtendedScenario] = &[("subnets", four_machines_on_three_subnets)];
 
 const ALL: [u16; 4] = [0, 1, 2, 3];
 const NARROW: u16 = 2;
@@ -86,7 +86,7 @@ fn all_reach_each_other(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn a_narrow_link_is_found(rig: &mut Rig) -> anyhow::Result<()> {
-    let path = Path { from: End::Machine(NARROW), to: None, one_way: false };
+    let path = Path { from: LinkEnd::Machine(NARROW), to: None, one_way: false };
     rig.cluster.change_links(&LinkFault::Mtu(path, 1400))?;
     let begun = Instant::now();
     // Asked of a machine with a good link.

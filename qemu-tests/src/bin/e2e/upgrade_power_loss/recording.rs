@@ -10,11 +10,11 @@ use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_local_cluster::disk::copy_sparse;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::vm::UEFI_VARIABLES;
-use podium_local_cluster::write_cache::Chance;
+use podium_local_cluster::write_cache::Rng;
 use podium_local_cluster::write_log::WriteLog;
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{PATIENCE, Rig, blank, image, project};
-use podium_qemu_tests::versions::Next;
+use podium_qemu_tests::versions::NextVersion;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -25,7 +25,7 @@ const NAME: &str = "upgrade-cuts";
 /// An upgrade that can be cut off anywhere.
 pub(crate) struct Recording {
     folder: PathBuf,
-    about: About,
+    about: RecordingInfo,
     log: WriteLog,
     /// How many entries of the log are in the scratch disk.
     written: usize,
@@ -33,7 +33,7 @@ pub(crate) struct Recording {
 
 /// What is kept beside disk and log.
 #[derive(Debug, Serialize, Deserialize)]
-struct About {
+struct RecordingInfo {
     /// The image's digest.
     image: String,
     /// How many entries the log had when the next version was handed over.
@@ -44,7 +44,7 @@ struct About {
 
 /// One way in which a cut leaves the disk.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cut {
+pub(crate) struct PowerCut {
     /// After so many entries of the log.
     pub(crate) point: usize,
     /// A write since the last flush that is lost although later ones are there.
@@ -57,7 +57,7 @@ impl Recording {
         let folder = layout()?.cluster().join("recording");
         let digest = OsImage::open(&image()?)?.digest()?;
         let known = fs::read_to_string(folder.join("about.json")).ok();
-        let known = known.and_then(|text| serde_json::from_str::<About>(&text).ok());
+        let known = known.and_then(|text| serde_json::from_str::<RecordingInfo>(&text).ok());
         let about = match known.filter(|about| about.image == digest) {
             Some(about) => about,
             None => {
@@ -76,20 +76,20 @@ impl Recording {
     }
 
     /// Each point is two cases: everything that was written is there, or one write since the last flush is not.
-    pub(crate) fn cut(&self, case: u64) -> anyhow::Result<Cut> {
+    pub(crate) fn cut(&self, case: u64) -> anyhow::Result<PowerCut> {
         let point = self.about.from + 1 + usize::try_from(case / 2)? % self.points();
         let entries = self.log.entries();
         let may_be_lost = |at: &usize| entries[*at].sectors > 0 && !entries[*at].is_forced();
         let candidates: Vec<usize> =
             self.log.unflushed(point).filter(may_be_lost).filter(|_| case % 2 == 1).collect();
         let count = candidates.len() as u64;
-        let chosen = (count > 0).then(|| Chance::new(case).below(count));
+        let chosen = (count > 0).then(|| Rng::new(case).below(count));
         let lost = chosen.and_then(|at| candidates.get(usize::try_from(at).ok()?)).copied();
-        Ok(Cut { point, lost })
+        Ok(PowerCut { point, lost })
     }
 
     /// Makes the disk that a cut leaves.
-    pub(crate) fn disk_after(&mut self, cut: Cut) -> anyhow::Result<PathBuf> {
+    pub(crate) fn disk_after(&mut self, cut: PowerCut) -> anyhow::Result<PathBuf> {
         let (scratch, disk) = (self.folder.join("scratch.raw"), self.folder.join("cut.raw"));
         let later = self.log.unflushed(cut.point);
         if self.written > later.start {
@@ -146,14 +146,14 @@ fn layout() -> anyhow::Result<Layout> {
     Layout::new(&project().join(".podium"), NAME)
 }
 
-fn write(folder: &std::path::Path, about: &About) -> anyhow::Result<()> {
+fn write(folder: &std::path::Path, about: &RecordingInfo) -> anyhow::Result<()> {
     let (new, path) = (folder.join("about.new"), folder.join("about.json"));
     fs::write(&new, serde_json::to_string_pretty(about)?)?;
     fs::rename(new, path).context("keep what is known of the recording")
 }
 
 /// Records an upgrade of a machine that has served, and has an object in its store.
-fn make(image_digest: String) -> anyhow::Result<About> {
+fn make(image_digest: String) -> anyhow::Result<RecordingInfo> {
     let options = ClusterOptions {
         firmware: Firmware::Uefi,
         registry: false,
@@ -174,12 +174,12 @@ fn make(image_digest: String) -> anyhow::Result<About> {
     rig.cluster.power_on()?;
     rig.cluster.wait_served(0, PATIENCE)?;
     let from = rig.cluster.machine(0).writes()?.entries().len();
-    let next = Next::after(&image)?;
+    let next = NextVersion::after(&image)?;
     next.hand_over(&mut rig, 0)?;
     next.ask(&rig)?;
     rig.wait_blessed(&next.version)?;
     rig.cluster.machine(0).take_writes(&folder.join("disk.raw"), &folder.join("log"))?;
-    let about = About { image: image_digest, from, booted: BTreeMap::new() };
+    let about = RecordingInfo { image: image_digest, from, booted: BTreeMap::new() };
     write(&folder, &about)?;
     Ok(about)
 }

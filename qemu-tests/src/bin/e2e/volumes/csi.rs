@@ -8,9 +8,10 @@ use podium_local_cluster::links::machine_name;
 use podium_local_cluster::registry::content;
 use podium_qemu_tests::client_compat::wheels;
 use podium_qemu_tests::scenario::{Rig, blank, project};
-use podium_qemu_tests::suite::Story;
+use podium_qemu_tests::suite::ExtendedScenario;
 
-pub(crate) const STORIES: &[Story] = &[("a_csi_driver_serves_and_outlives_its_node", story)];
+pub(crate) const STORIES: &[ExtendedScenario] =
+    &[("a_csi_driver_serves_and_outlives_its_node", story)];
 
 const NAMESPACE: &str = "csi-test";
 const DRIVER: &str = include_str!("../../../../fixtures/csi/driver.yaml");

@@ -4,9 +4,9 @@ mod benchmarks;
 mod database;
 mod nfs;
 
-use podium_qemu_tests::suite::Story;
+use podium_qemu_tests::suite::ExtendedScenario;
 
-pub(crate) const STORIES: &[Story] = &[
+pub(crate) const STORIES: &[ExtendedScenario] = &[
     ("each_name_of_a_database_finds_its_bytes", database::story),
     ("an_nfs_server_goes_away_and_comes_back", nfs::story),
     ("local_figures", benchmarks::story),

@@ -3,7 +3,7 @@
 use podium_store::View;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_types::node_scope::claims;
+use podium_types::node_scope::pvcs;
 use podium_types::object::{self, list_at, str_at};
 use serde_json::Value;
 
@@ -58,9 +58,9 @@ pub(super) fn check_drivers(node: &str, old: Option<&Value>, new: &Value) -> Res
 pub(super) fn driver_wants_token(pod: &Value, audience: &str, state: &View) -> bool {
     let get = lookup(state);
     let own = list_at(pod, &["spec", "volumes"]).iter().map(|volume| volume["csi"].clone());
-    let claimed = claims::of(pod)
+    let claimed = pvcs::of(pod)
         .into_iter()
-        .filter_map(|claim| Some(claims::volume_of(&get(&claim)?, &get)?["spec"]["csi"].clone()));
+        .filter_map(|claim| Some(pvcs::volume_of(&get(&claim)?, &get)?["spec"]["csi"].clone()));
     let driver = |source: Value| {
         get(&ObjectKey::new(resources::CSI_DRIVERS, "", source["driver"].as_str()?))
     };

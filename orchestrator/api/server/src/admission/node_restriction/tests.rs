@@ -46,7 +46,7 @@ fn review_by(
     let state = state();
     let (subresource, namespace, dry_run) = ("", "", false);
     let now = Now { monotonic: Duration::ZERO, wall: Timestamp::UNIX_EPOCH };
-    let review = Review {
+    let review = AdmissionRequest {
         user,
         operation,
         resource,

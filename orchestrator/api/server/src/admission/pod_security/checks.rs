@@ -27,7 +27,7 @@ pub(super) struct Violation {
 pub(super) struct Violations(Vec<Violation>);
 
 /// `minor`: the version of the standard.
-type Find = fn(pod: &Pod<'_>, minor: u32) -> Option<Violation>;
+type CheckFn = fn(pod: &Pod<'_>, minor: u32) -> Option<Violation>;
 
 struct Check {
     level: Level,
@@ -35,7 +35,7 @@ struct Check {
     since: u32,
     /// Since which version a stricter one of the next level takes its place.
     until_restricted: Option<u32>,
-    find: Find,
+    find: CheckFn,
 }
 
 /// In the order in which people read of them.
@@ -61,15 +61,15 @@ const CHECKS: [Check; 19] = [
     strict(19, restricted::seccomp),
 ];
 
-const fn always(find: Find) -> Check {
+const fn always(find: CheckFn) -> Check {
     Check { level: Level::Baseline, since: 0, until_restricted: None, find }
 }
 
-const fn replaced(since: u32, find: Find) -> Check {
+const fn replaced(since: u32, find: CheckFn) -> Check {
     Check { until_restricted: Some(since), ..always(find) }
 }
 
-const fn strict(since: u32, find: Find) -> Check {
+const fn strict(since: u32, find: CheckFn) -> Check {
     Check { level: Level::Restricted, since, ..always(find) }
 }
 

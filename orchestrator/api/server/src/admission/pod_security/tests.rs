@@ -196,7 +196,7 @@ fn review(
     let (user, warnings) = (User::admin(), Warnings::default());
     let operation = if old.is_some() { Operation::Update } else { Operation::Create };
     let wall = jiff::Timestamp::UNIX_EPOCH;
-    let review = Review {
+    let review = AdmissionRequest {
         user: &user,
         operation,
         resource: kinds::stored(resource).expect("served"),

@@ -4,25 +4,25 @@ use podium_types::Resource;
 use podium_types::schema::{self, FieldValidation};
 use serde_json::Value;
 
-use super::{Bound, Trial, failed, parameters, text};
-use crate::admission::Review;
-use crate::admission::matching::{Rounds, Seen};
+use super::{BoundPolicy, PolicyEvaluation, failed, parameters, text};
+use crate::admission::AdmissionRequest;
+use crate::admission::matching::{Reinvocation, VersionedRequest};
 use crate::patch;
-use crate::patch::steps::{FailedTest, apply};
+use crate::patch::bounded_json_patch::{FailedTest, apply};
 use crate::status::Status;
 
 pub(super) async fn mutate(
-    bound: &Bound,
-    review: Review<'_>,
+    bound: &BoundPolicy,
+    review: AdmissionRequest<'_>,
     object: &mut Value,
-    rounds: &mut Rounds,
+    rounds: &mut Reinvocation,
 ) -> Result<(), Status> {
     let Some(version) = bound.matches(review, object) else { return Ok(()) };
     let name = format!("policy {} {}", bound.policy.name, bound.binding.name);
     if !rounds.is_due(&name, object) {
         return Ok(());
     }
-    let run = Run { bound, review, version };
+    let run = MutationRun { bound, review, version };
     for parameter in &run.tolerate(parameters::of(bound, review).await)? {
         if !run.tolerate(run.meets_conditions(parameter, object).await)? {
             continue;
@@ -37,13 +37,13 @@ pub(super) async fn mutate(
     Ok(())
 }
 
-struct Run<'a> {
-    bound: &'a Bound,
-    review: Review<'a>,
+struct MutationRun<'a> {
+    bound: &'a BoundPolicy,
+    review: AdmissionRequest<'a>,
     version: Resource,
 }
 
-impl Run<'_> {
+impl MutationRun<'_> {
     /// A failure that is ignored gives nothing: no parameters, no match, no change.
     fn tolerate<T: Default>(&self, outcome: Result<T, String>) -> Result<T, Status> {
         match outcome {
@@ -52,8 +52,10 @@ impl Run<'_> {
         }
     }
 
-    async fn see(&self, object: &Value) -> Result<Seen, String> {
-        Seen::of(self.review, self.version.clone(), object).await.map_err(|status| status.message)
+    async fn see(&self, object: &Value) -> Result<VersionedRequest, String> {
+        VersionedRequest::of(self.review, self.version.clone(), object)
+            .await
+            .map_err(|status| status.message)
     }
 
     async fn meets_conditions(&self, parameter: &Value, object: &Value) -> Result<bool, String> {
@@ -61,7 +63,9 @@ impl Run<'_> {
             return Ok(true);
         }
         let seen = self.see(object).await?;
-        Trial::new(self.review, &self.bound.policy, &seen, parameter).meets_conditions().await
+        PolicyEvaluation::new(self.review, &self.bound.policy, &seen, parameter)
+            .meets_conditions()
+            .await
     }
 
     async fn change(
@@ -69,12 +73,12 @@ impl Run<'_> {
         mutation: &Value,
         parameter: &Value,
         object: &mut Value,
-        rounds: &mut Rounds,
+        rounds: &mut Reinvocation,
     ) -> Result<(), String> {
         let is_patch = mutation["patchType"] == "JSONPatch";
         let field = if is_patch { "jsonPatch" } else { "applyConfiguration" };
         let (expression, seen) = (text(&mutation[field], "expression"), self.see(object).await?);
-        let mut trial = Trial::new(self.review, &self.bound.policy, &seen, parameter);
+        let mut trial = PolicyEvaluation::new(self.review, &self.bound.policy, &seen, parameter);
         let Some(value) = trial.values(vec![expression]).await?.pop() else { return Ok(()) };
         let value = value.map_err(|why| failed(expression, &why))?;
         let changed = if is_patch {

@@ -6,10 +6,10 @@ use podium_types::resource::Verb;
 use podium_types::{LabelSelector, Resource};
 use serde_json::Value;
 
-use super::{Bound, text};
-use crate::admission::Review;
+use super::{BoundPolicy, text};
+use crate::admission::AdmissionRequest;
 use crate::authentication::{MASTERS, User};
-use crate::pipeline::{ListOptions, Pipeline, ReadOptions, Served, Target};
+use crate::pipeline::{ListOptions, Pipeline, ReadOptions, ServedObject, Target};
 use crate::status::Status;
 
 /// The policy runs once for each, and tenants may be able to make them.
@@ -26,7 +26,10 @@ pub(super) fn resource_of(pipeline: &Pipeline, kind: &Value) -> Option<Arc<Resou
 }
 
 /// With which the policy has to run: one null if it has no parameters, and none if they may be missing and are.
-pub(super) async fn of(bound: &Bound, review: Review<'_>) -> Result<Vec<Value>, String> {
+pub(super) async fn of(
+    bound: &BoundPolicy,
+    review: AdmissionRequest<'_>,
+) -> Result<Vec<Value>, String> {
     let (kind, reference) = (&bound.policy.spec["paramKind"], &bound.binding.spec["paramRef"]);
     if kind.is_null() {
         return Ok(vec![Value::Null]);
@@ -45,7 +48,7 @@ pub(super) async fn of(bound: &Bound, review: Review<'_>) -> Result<Vec<Value>, 
 }
 
 async fn referred(
-    review: Review<'_>,
+    review: AdmissionRequest<'_>,
     resource: Arc<Resource>,
     reference: &Value,
 ) -> Result<Vec<Value>, String> {
@@ -71,7 +74,7 @@ async fn referred(
     if found.is_empty() && reference["parameterNotFoundAction"] != "Allow" {
         return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
     }
-    Ok(found.iter().map(Served::value).collect())
+    Ok(found.iter().map(ServedObject::value).collect())
 }
 
 /// As a client would, so that they are in the version that is named; from what this server has, which the request has seen.
@@ -79,7 +82,7 @@ async fn read(
     pipeline: &Pipeline,
     target: &Target<'_>,
     selector: &Value,
-) -> Result<Vec<Served>, Status> {
+) -> Result<Vec<ServedObject>, Status> {
     // Whether they may be read was asked of who wrote policy and binding.
     let reader = User::authenticated("system:apiserver", [MASTERS.to_owned()]);
     let resource_version = Some(0);

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{Bound, Trial, failed, parameters, text};
-use crate::admission::Review;
-use crate::admission::matching::Seen;
+use super::{BoundPolicy, PolicyEvaluation, failed, parameters, text};
+use crate::admission::AdmissionRequest;
+use crate::admission::matching::VersionedRequest;
 use crate::status::Status;
 
 const WHAT: &str = "ValidatingAdmissionPolicy";
@@ -13,7 +13,7 @@ const FAILURES: &str = "validation.policy.admission.k8s.io/validation_failure";
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
 /// A validation that is false, or something that has failed.
-struct Objection<'a> {
+struct PolicyViolation<'a> {
     /// Of the validation.
     index: usize,
     reason: &'a str,
@@ -30,8 +30,8 @@ struct Annotations {
 
 /// The first refusal counts, and nobody is asked behind it.
 pub(super) async fn validate(
-    all: &[Bound],
-    review: Review<'_>,
+    all: &[BoundPolicy],
+    review: AdmissionRequest<'_>,
     object: &Value,
 ) -> Result<(), Status> {
     let (mut annotations, mut outcome) = (Annotations::default(), Ok(()));
@@ -56,15 +56,16 @@ pub(super) async fn validate(
 }
 
 async fn ask(
-    bound: &Bound,
-    review: Review<'_>,
+    bound: &BoundPolicy,
+    review: AdmissionRequest<'_>,
     object: &Value,
     annotations: &mut Annotations,
 ) -> Result<(), Status> {
     let Some(version) = bound.matches(review, object) else { return Ok(()) };
     let prepared = async {
         let parameters = parameters::of(bound, review).await?;
-        let seen = Seen::of(review, version, object).await.map_err(|status| status.message)?;
+        let seen =
+            VersionedRequest::of(review, version, object).await.map_err(|status| status.message)?;
         Ok::<_, String>((parameters, seen))
     };
     let (parameters, seen) = match prepared.await {
@@ -73,7 +74,7 @@ async fn ask(
         Err(why) => return Err(bound.refusal(review, WHAT, "", &why)),
     };
     for parameter in &parameters {
-        let trial = Trial::new(review, &bound.policy, &seen, parameter);
+        let trial = PolicyEvaluation::new(review, &bound.policy, &seen, parameter);
         let objections = match objections(bound, trial, annotations).await {
             Ok(objections) => objections,
             Err(why) => Vec::from_iter(failure(bound, 0, why)),
@@ -83,15 +84,15 @@ async fn ask(
     Ok(())
 }
 
-fn failure(bound: &Bound, index: usize, message: String) -> Option<Objection<'static>> {
-    (!bound.ignores_failures()).then_some(Objection { index, reason: "", message })
+fn failure(bound: &BoundPolicy, index: usize, message: String) -> Option<PolicyViolation<'static>> {
+    (!bound.ignores_failures()).then_some(PolicyViolation { index, reason: "", message })
 }
 
 async fn objections<'a>(
-    bound: &'a Bound,
-    mut trial: Trial<'_>,
+    bound: &'a BoundPolicy,
+    mut trial: PolicyEvaluation<'_>,
     annotations: &mut Annotations,
-) -> Result<Vec<Objection<'a>>, String> {
+) -> Result<Vec<PolicyViolation<'a>>, String> {
     if !trial.meets_conditions().await? {
         return Ok(Vec::new());
     }
@@ -106,7 +107,11 @@ async fn objections<'a>(
             Ok(Value::Bool(true)) => continue,
             Ok(Value::Bool(false)) => {
                 let message = message(&mut trial, validation).await;
-                objections.push(Objection { index, reason: text(validation, "reason"), message });
+                objections.push(PolicyViolation {
+                    index,
+                    reason: text(validation, "reason"),
+                    message,
+                });
                 continue;
             }
             Ok(_) => "must evaluate to bool".to_owned(),
@@ -131,7 +136,7 @@ async fn objections<'a>(
 }
 
 /// One that cannot be computed changes nothing of the outcome.
-async fn message(trial: &mut Trial<'_>, validation: &Value) -> String {
+async fn message(trial: &mut PolicyEvaluation<'_>, validation: &Value) -> String {
     let expression = Some(text(validation, "messageExpression")).filter(|it| !it.trim().is_empty());
     let computed = trial.values(Vec::from_iter(expression)).await.unwrap_or_default();
     let computed = computed.iter().flatten().filter_map(Value::as_str);
@@ -143,15 +148,15 @@ async fn message(trial: &mut Trial<'_>, validation: &Value) -> String {
 }
 
 fn act(
-    bound: &Bound,
-    review: Review<'_>,
-    objections: &[Objection<'_>],
+    bound: &BoundPolicy,
+    review: AdmissionRequest<'_>,
+    objections: &[PolicyViolation<'_>],
     annotations: &mut Annotations,
 ) -> Result<(), Status> {
     let (policy, binding) = (&bound.policy.name, &bound.binding.name);
     let actions = bound.binding.list("validationActions");
     let does = |action: &str| actions.iter().any(|it| it == action);
-    for Objection { index, message, .. } in objections {
+    for PolicyViolation { index, message, .. } in objections {
         if does("Audit") {
             annotations.failures.push(json!({
                 "message": message, "policy": policy, "binding": binding,

@@ -11,12 +11,12 @@ async fn however_much_is_written_the_newest_stays_in_bounded_room() {
     let disk = tempfile::tempdir().expect("a folder");
     let folder = disk.path().join("audit");
     assert_eq!(text(&folder).await, "");
-    let room = Room { file_bytes: 8, backups: 2 };
+    let room = RetentionLimits { file_bytes: 8, backups: 2 };
     for number in 100..123 {
         append(&folder, room, &[number.to_string().into()]).expect("written");
     }
     assert_eq!(text(&folder).await, "118\n119\n120\n121\n122\n");
-    append(&folder, Room { backups: 1, ..room }, &["123".into()]).expect("written");
+    append(&folder, RetentionLimits { backups: 1, ..room }, &["123".into()]).expect("written");
     assert_eq!(numbers(&folder).expect("listed"), [11, 12]);
 }
 
@@ -24,7 +24,7 @@ async fn however_much_is_written_the_newest_stays_in_bounded_room() {
 async fn a_line_that_was_cut_off_spoils_no_other() {
     let disk = tempfile::tempdir().expect("a folder");
     fs::write(path(disk.path(), 3), "{}\n{\"ki").expect("written");
-    let room = Room { file_bytes: 100, backups: 1 };
+    let room = RetentionLimits { file_bytes: 100, backups: 1 };
     append(disk.path(), room, &["a".into(), "b".into()]).expect("written");
     assert_eq!(text(disk.path()).await, "{}\n{\"ki\na\nb\n");
 }

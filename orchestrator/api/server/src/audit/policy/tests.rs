@@ -1,21 +1,21 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::request_info::Reader;
+use crate::request_info::ServedBy;
 
 /// `get /version`, or `get GROUP RESOURCE SUBRESOURCE NAMESPACE NAME` with a dash for what is empty.
-fn asked(text: &str) -> Asked {
+fn asked(text: &str) -> RequestInfo {
     let word = |word: &str| if word == "-" { String::new() } else { word.to_owned() };
     let mut words = text.split(' ').map(word);
     let mut next = || words.next().expect("a word");
     let (verb, first) = (next(), next());
     if first.starts_with('/') {
-        return Asked { verb, path: first, object: None, reader: Reader::This };
+        return RequestInfo { verb, path: first, object: None, reader: ServedBy::This };
     }
     let (resource, subresource, namespace, name) = (next(), next(), next(), next());
     let object =
         Object { api_group: first, resource, subresource, namespace, name, ..Object::default() };
-    Asked { verb, path: String::new(), object: Some(object), reader: Reader::This }
+    RequestInfo { verb, path: String::new(), object: Some(object), reader: ServedBy::This }
 }
 
 fn policy(policy: Value) -> Policy {
@@ -69,9 +69,10 @@ fn the_first_rule_counts_with_what_the_policy_omits() {
     );
     assert_eq!(policy.verdict(Some(&User::admin()), &asked("get /version")), None);
     let omitted = vec![Stage::RequestReceived, Stage::ResponseStarted];
-    let second = Verdict { level: Level::Request, omitted, omits_managed_fields: false };
+    let second = AuditDecision { level: Level::Request, omitted, omits_managed_fields: false };
     assert_eq!(policy.verdict(None, &asked("get /version")), Some(second));
     let omitted = vec![Stage::RequestReceived];
-    let third = Verdict { level: Level::RequestResponse, omitted, omits_managed_fields: true };
+    let third =
+        AuditDecision { level: Level::RequestResponse, omitted, omits_managed_fields: true };
     assert_eq!(policy.verdict(None, &asked("post /version")), Some(third));
 }

@@ -42,11 +42,11 @@ struct Key {
     id: String,
     /// Empty if it is for all that fit it.
     algorithm: String,
-    public: Public,
+    public: PublicKey,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Public {
+enum PublicKey {
     Rsa { modulus: Vec<u8>, exponent: Vec<u8> },
     P256(Vec<u8>),
     P384(Vec<u8>),
@@ -93,16 +93,18 @@ impl Key {
         let number = |field| Some(part(field)?.into_iter().skip_while(|byte| *byte == 0).collect());
         let point = || Some([vec![4], part("x")?, part("y")?].concat());
         let public = match (text("use"), text("kty"), text("crv")) {
-            ("" | "sig", "RSA", _) => Public::Rsa { modulus: number("n")?, exponent: number("e")? },
-            ("" | "sig", "EC", "P-256") => Public::P256(point()?),
-            ("" | "sig", "EC", "P-384") => Public::P384(point()?),
+            ("" | "sig", "RSA", _) => {
+                PublicKey::Rsa { modulus: number("n")?, exponent: number("e")? }
+            }
+            ("" | "sig", "EC", "P-256") => PublicKey::P256(point()?),
+            ("" | "sig", "EC", "P-384") => PublicKey::P384(point()?),
             _ => return None,
         };
         Some(Self { id: text("kid").to_owned(), algorithm: text("alg").to_owned(), public })
     }
 }
 
-impl Public {
+impl PublicKey {
     fn has_signed(&self, token: &Token<'_>) -> bool {
         let (signed, signature) = (token.signed.as_bytes(), &token.signature);
         let verified = match (self, token.header.alg.as_str()) {

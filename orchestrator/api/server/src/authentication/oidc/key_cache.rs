@@ -13,15 +13,17 @@ use serde_json::Value;
 use tokio::runtime::Handle;
 
 use super::jwt::KeySet;
-use crate::callbacks::{Call, Callbacks, Callee, Patience, Place};
 use crate::environment::Environment;
+use crate::webhook_client::{
+    CallLimits, ServerLocation, WebhookClient, WebhookRequest, WebhookTarget,
+};
 
 /// Between two questions to a provider, at the least; so for as long a new key may be unknown.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Older keys are asked for again when they are used: so one ends that was withdrawn.
 const FRESH: Duration = Duration::from_secs(5 * 60);
 /// For each of the two documents. The largest providers tell some 20 KiB of keys.
-const PATIENCE: Patience = Patience { time: Duration::from_secs(5), answer_bytes: 256 * 1024 };
+const PATIENCE: CallLimits = CallLimits { time: Duration::from_secs(5), answer_bytes: 256 * 1024 };
 
 /// Where keys come from.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,16 +46,16 @@ struct State {
     keys: Arc<KeySet>,
     fetched_at: Option<Duration>,
     asked_at: Option<Duration>,
-    coming: Option<Coming>,
+    coming: Option<PendingFetch>,
     /// Why the last question had no answer.
     failure: Option<String>,
 }
 
 /// That the provider is being asked.
 #[derive(Clone)]
-pub(crate) struct Coming(Shared<oneshot::Receiver<()>>);
+pub(crate) struct PendingFetch(Shared<oneshot::Receiver<()>>);
 
-impl Coming {
+impl PendingFetch {
     /// Returns when it has answered, or will not.
     pub(crate) async fn arrival(self) {
         // Nothing is ever sent.
@@ -89,7 +91,7 @@ impl KeyCache {
         self: &Arc<Self>,
         environment: &Environment,
         home: &Handle,
-    ) -> Option<Coming> {
+    ) -> Option<PendingFetch> {
         let (mut state, now) = (self.state(), environment.clock.now().monotonic);
         if state.coming.is_some()
             || state.asked_at.is_some_and(|at| now < at.saturating_add(INTERVAL))
@@ -97,7 +99,7 @@ impl KeyCache {
             return state.coming.clone();
         }
         let (done, coming) = oneshot::channel();
-        (state.asked_at, state.coming) = (Some(now), Some(Coming(coming.shared())));
+        (state.asked_at, state.coming) = (Some(now), Some(PendingFetch(coming.shared())));
         let (cache, callbacks) = (Arc::clone(self), Arc::clone(&environment.callbacks));
         home.spawn(async move {
             let fetched = cache.source.fetch(&*callbacks).await;
@@ -133,7 +135,7 @@ impl KeyCache {
 }
 
 impl Source {
-    async fn fetch(&self, callbacks: &dyn Callbacks) -> Result<KeySet, String> {
+    async fn fetch(&self, callbacks: &dyn WebhookClient) -> Result<KeySet, String> {
         let about = self.get(callbacks, &self.discovery).await?;
         if about["issuer"] != self.issuer {
             return Err(format!("{} is of another issuer than {}", self.discovery, self.issuer));
@@ -144,10 +146,10 @@ impl Source {
         KeySet::read(&self.get(callbacks, url).await?).ok_or_else(|| format!("{url} has no keys"))
     }
 
-    async fn get(&self, callbacks: &dyn Callbacks, url: &str) -> Result<Value, String> {
+    async fn get(&self, callbacks: &dyn WebhookClient, url: &str) -> Result<Value, String> {
         let authorities = self.authorities.clone().into_bytes();
-        let callee = Callee { place: Place::Url(url.to_owned()), authorities };
-        let call = Call { follow_redirects: true, ..Call::default() };
+        let callee = WebhookTarget { place: ServerLocation::Url(url.to_owned()), authorities };
+        let call = WebhookRequest { follow_redirects: true, ..WebhookRequest::default() };
         let text = callbacks.send(&callee, call, PATIENCE).await;
         let text = text.map_err(|error| format!("{url}: {error}"))?;
         serde_json::from_slice(&text).map_err(|error| format!("{url}: {error}"))

@@ -18,7 +18,7 @@ const EARLY_SECONDS: i64 = 300;
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Provider {
     issuer: Issuer,
-    claim_validation_rules: Vec<Required>,
+    claim_validation_rules: Vec<RequiredClaim>,
     claim_mappings: Mappings,
 }
 
@@ -34,7 +34,7 @@ struct Issuer {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Required {
+struct RequiredClaim {
     claim: String,
     required_value: String,
 }
@@ -59,10 +59,10 @@ impl Provider {
     /// Of a stored object.
     pub(super) fn read(record: &[u8]) -> Option<Self> {
         #[derive(Deserialize)]
-        struct Stored {
+        struct StoredProvider {
             spec: Provider,
         }
-        serde_json::from_slice::<Stored>(record).ok().map(|stored| stored.spec)
+        serde_json::from_slice::<StoredProvider>(record).ok().map(|stored| stored.spec)
     }
 
     /// Where its keys come from.
@@ -90,7 +90,7 @@ impl Provider {
     /// The user of a token that the provider has signed.
     pub(super) fn user(&self, claims: &Value) -> Result<User, SignInError> {
         let wrong = |claim: &str| SignInError::Claim(claim.to_owned());
-        for Required { claim, required_value } in &self.claim_validation_rules {
+        for RequiredClaim { claim, required_value } in &self.claim_validation_rules {
             if claims[claim] != *required_value {
                 return Err(wrong(claim));
             }

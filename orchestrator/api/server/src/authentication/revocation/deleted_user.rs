@@ -15,17 +15,20 @@ use crate::authentication::{User, person};
 const HEARING: Duration = Duration::from_secs(5);
 
 /// Done when the user of a connection is none any more. Clones are the same.
-pub(crate) type Dismissal = Shared<BoxFuture<'static, ()>>;
+pub(crate) type DisconnectSignal = Shared<BoxFuture<'static, ()>>;
 
 /// Of a user that may be removed; of others it never is.
-pub(crate) fn of(user: &User, store: &Arc<dyn StoreHandle>) -> Dismissal {
+pub(crate) fn of(user: &User, store: &Arc<dyn StoreHandle>) -> DisconnectSignal {
     let Some(key) = person::record_of(user) else { return pending().boxed().shared() };
     let (user, store) = (user.clone(), Arc::clone(store));
     async move { removed(&user, &key, &*store).await }.boxed().shared()
 }
 
 /// Whichever comes first.
-pub(crate) fn or(one: Dismissal, other: impl Future<Output = ()> + Send + 'static) -> Dismissal {
+pub(crate) fn or(
+    one: DisconnectSignal,
+    other: impl Future<Output = ()> + Send + 'static,
+) -> DisconnectSignal {
     select(one, other.boxed()).map(drop).boxed().shared()
 }
 

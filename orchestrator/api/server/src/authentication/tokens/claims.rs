@@ -17,7 +17,7 @@ pub struct Claims {
     pub jti: String,
     /// To what it is bound.
     #[serde(rename = "kubernetes.io")]
-    pub bound: Bound,
+    pub bound: BoundObjects,
     /// When it begins. Only others look at it: nobody has a token before it was made.
     pub nbf: i64,
     /// The user's name.
@@ -26,20 +26,20 @@ pub struct Claims {
 
 /// What has to be there for as long as a token is to count.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bound {
+pub struct BoundObjects {
     /// The namespace of all that has one.
     pub namespace: String,
     /// The node that it is bound to; of a pod's token, the node of the pod, for information.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<Named>,
+    pub node: Option<ObjectRef>,
     /// The pod that it is bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pod: Option<Named>,
+    pub pod: Option<ObjectRef>,
     /// The Secret that it is bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub secret: Option<Named>,
+    pub secret: Option<ObjectRef>,
     /// Whose it is.
-    pub serviceaccount: Named,
+    pub serviceaccount: ObjectRef,
     /// When it should have been replaced, if it counts for longer than was asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warnafter: Option<i64>,
@@ -47,7 +47,7 @@ pub struct Bound {
 
 /// One object, and no later one of its name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Named {
+pub struct ObjectRef {
     /// Its name.
     pub name: String,
     /// Its uid; empty for a node that was not there.

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::Claims;
-use crate::rotation::{Entry, Ring};
+use crate::key_rotation::{Entry, RotationRing};
 
 const ALGORITHM: &str = "ES256";
 /// What the header of a ServiceAccount's token calls it.
@@ -55,19 +55,19 @@ impl From<KeyRejected> for KeyError {
 
 /// As they are kept: JSON, whose fields may grow.
 #[derive(Serialize, Deserialize)]
-struct Kept {
+struct StoredKeys {
     /// The first one signs.
-    keys: Vec<Entry<KeptKey>>,
+    keys: Vec<Entry<StoredKey>>,
 }
 
 /// One key, as it is kept.
 #[derive(Serialize, Deserialize)]
-pub struct KeptKey {
+pub struct StoredKey {
     /// PKCS#8, base64.
     private: String,
 }
 
-impl KeptKey {
+impl StoredKey {
     /// A new one.
     ///
     /// # Errors
@@ -90,17 +90,21 @@ impl KeptKey {
     ///
     /// # Errors
     /// When it has none, or is of another form.
-    pub fn ring(record: &[u8]) -> Result<Ring<Self>, KeyError> {
-        let mut keys = serde_json::from_slice::<Kept>(record)?.keys.into_iter();
-        Ok(Ring { signer: keys.next().ok_or(KeyError::None)?, others: keys.collect() })
+    pub fn ring(record: &[u8]) -> Result<RotationRing<Self>, KeyError> {
+        let mut keys = serde_json::from_slice::<StoredKeys>(record)?.keys.into_iter();
+        Ok(RotationRing { signer: keys.next().ok_or(KeyError::None)?, others: keys.collect() })
     }
 
     /// A record of these.
     ///
     /// # Errors
     /// None that is known.
-    pub fn record(Ring { signer, others }: Ring<Self>) -> Result<Vec<u8>, KeyError> {
-        Ok(serde_json::to_vec(&Kept { keys: std::iter::once(signer).chain(others).collect() })?)
+    pub fn record(
+        RotationRing { signer, others }: RotationRing<Self>,
+    ) -> Result<Vec<u8>, KeyError> {
+        Ok(serde_json::to_vec(&StoredKeys {
+            keys: std::iter::once(signer).chain(others).collect(),
+        })?)
     }
 }
 
@@ -132,7 +136,7 @@ impl Keys {
     /// # Errors
     /// When there is no randomness.
     pub fn make() -> Result<Vec<u8>, KeyError> {
-        KeptKey::record(Ring::alone(KeptKey::make()?, None))
+        StoredKey::record(RotationRing::alone(StoredKey::make()?, None))
     }
 
     /// Reads a record.
@@ -140,7 +144,7 @@ impl Keys {
     /// # Errors
     /// When it has no keys, or one that cannot be read.
     pub fn read(record: &[u8]) -> Result<Self, KeyError> {
-        let ring = KeptKey::ring(record)?;
+        let ring = StoredKey::ring(record)?;
         ring.entries().map(|it| Key::read(&it.key)).collect::<Result<_, _>>().map(Self)
     }
 
@@ -210,7 +214,7 @@ impl Keys {
 }
 
 impl Key {
-    fn read(kept: &KeptKey) -> Result<Self, KeyError> {
+    fn read(kept: &StoredKey) -> Result<Self, KeyError> {
         let private = STANDARD.decode(&kept.private);
         let private = private.map_err(|error| KeyError::Rejected(error.to_string()))?;
         let random = SystemRandom::new();
@@ -232,7 +236,7 @@ impl Key {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Bound;
+    use super::super::BoundObjects;
     use super::*;
 
     fn claims() -> Claims {
@@ -242,7 +246,7 @@ mod tests {
             iat: 1,
             iss: "i".to_owned(),
             jti: "j".to_owned(),
-            bound: Bound { namespace: "ns".to_owned(), ..Bound::default() },
+            bound: BoundObjects { namespace: "ns".to_owned(), ..BoundObjects::default() },
             nbf: 1,
             sub: "s".to_owned(),
         }
@@ -316,9 +320,9 @@ mod tests {
     fn token_keys_format_matches_its_fixtures() {
         let record = r#"{"keys":[{"private":"key","stage":{"signs":{"since":1}}}]}"#;
         podium_formats::Format::new("token-keys", 1)
-            .json::<KeptKey>("key")
-            .json::<crate::rotation::Stage>("stage")
-            .json_sample::<Kept>("record", record)
+            .json::<StoredKey>("key")
+            .json::<crate::key_rotation::KeyPhase>("stage")
+            .json_sample::<StoredKeys>("record", record)
             .check();
     }
 }

@@ -1,16 +1,16 @@
-//! What a node may ask for because its pods have claims ([`podium_types::node_scope::claims`]), and its own CSINode.
+//! What a node may ask for because its pods have claims ([`podium_types::node_scope::pvcs`]), and its own CSINode.
 
 use podium_store::View;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_types::node_scope::{claims, is_bound_to};
+use podium_types::node_scope::{is_bound_to, pvcs};
 use serde_json::Value;
 
-use super::{Asked, single};
+use super::{NodeRequest, single};
 use crate::stored_objects::lookup;
 
 /// Whether that is a reason to let it.
-pub(super) fn allows(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> bool {
+pub(super) fn allows(node: &str, verb: &str, asked: NodeRequest<'_>, state: &View) -> bool {
     let resource = asked.resource.stored_as();
     let reads = matches!((asked.subresource, verb), ("", "get" | "list" | "watch"));
     if *resource == resources::CSI_NODES {
@@ -25,11 +25,10 @@ pub(super) fn allows(node: &str, verb: &str, asked: Asked<'_>, state: &View) -> 
             && key()
                 .is_some_and(|key| claims_on(node, Some(asked.namespace), state).contains(&key));
     }
-    if !reads || !claims::may_bring(resource) {
+    if !reads || !pvcs::may_bring(resource) {
         return false;
     }
-    let brings =
-        |claim, key: &ObjectKey| claims::brought(claim, node, &lookup(state)).contains(key);
+    let brings = |claim, key: &ObjectKey| pvcs::brought(claim, node, &lookup(state)).contains(key);
     let claims = claims_on(node, None, state);
     key().is_some_and(|key| claims.iter().any(|claim| brings(claim, &key)))
 }
@@ -40,7 +39,7 @@ fn claims_on(node: &str, namespace: Option<&str>, state: &View) -> Vec<ObjectKey
     // Most pods are of other nodes, and are not parsed to find that out.
     let texts = state.range(&prefix).filter_map(|record| std::str::from_utf8(&record.value).ok());
     let pods = texts.filter(|text| text.contains(&name)).map(serde_json::from_str::<Value>);
-    pods.flatten().filter(|pod| is_bound_to(pod, node)).flat_map(|pod| claims::of(&pod)).collect()
+    pods.flatten().filter(|pod| is_bound_to(pod, node)).flat_map(|pod| pvcs::of(&pod)).collect()
 }
 
 #[cfg(test)]
@@ -89,7 +88,7 @@ pub(crate) mod tests {
         let mut parts = path.split('/');
         let [namespace, name, subresource] = [(); 3].map(|()| parts.next().unwrap_or_default());
         let resource = kinds::stored(resource).expect("served");
-        let asked = Asked { resource, subresource, namespace, name, fields: "" };
+        let asked = NodeRequest { resource, subresource, namespace, name, fields: "" };
         super::super::may(node, verb, asked, &state()).is_ok()
     }
 

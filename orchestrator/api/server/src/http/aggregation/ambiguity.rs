@@ -3,10 +3,10 @@
 use http::Method;
 
 use crate::query::decode;
-use crate::request_info::Asked;
+use crate::request_info::RequestInfo;
 use crate::status::Status;
 
-pub(super) fn refuse(method: &Method, path: &str, asked: &Asked) -> Result<(), Status> {
+pub(super) fn refuse(method: &Method, path: &str, asked: &RequestInfo) -> Result<(), Status> {
     if path.to_ascii_lowercase().contains("%2f") {
         return Err(Status::bad_request("no part of the path may have a '/' in it"));
     }
@@ -27,11 +27,11 @@ pub(super) fn refuse(method: &Method, path: &str, asked: &Asked) -> Result<(), S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request_info::Reader;
+    use crate::request_info::ServedBy;
 
     fn code(method: &str, path: &str) -> Option<u16> {
         let (method, path) = (method.parse().expect("a method"), format!("/apis/g/v{path}"));
-        let asked = Asked::of(&method, &path.parse().expect("a URI"), Reader::Another);
+        let asked = RequestInfo::of(&method, &path.parse().expect("a URI"), ServedBy::Another);
         refuse(&method, &path, &asked).err().map(|status| status.code)
     }
 

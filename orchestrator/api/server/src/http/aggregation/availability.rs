@@ -10,12 +10,16 @@ use serde_json::{Value, json};
 use crate::service_endpoints;
 
 /// Reason and message of the condition.
-pub(super) type Verdict = (&'static str, String);
+pub(super) type Availability = (&'static str, String);
 
 pub(super) const PASSED: &str = "Passed";
 
 /// The addresses of the pods that are ready at a port of a Service, or why there are none.
-pub(super) fn behind(view: &View, service: &ObjectKey, port: u16) -> Result<Vec<String>, Verdict> {
+pub(super) fn behind(
+    view: &View,
+    service: &ObjectKey,
+    port: u16,
+) -> Result<Vec<String>, Availability> {
     let ObjectKey { namespace, name, .. } = service;
     let called = format!("service/{name} in {namespace:?}");
     let service = view.get(&service.storage_key()).map(|record| parse(record));

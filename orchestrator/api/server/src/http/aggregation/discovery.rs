@@ -5,11 +5,11 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use podium_types::custom::priority;
+use podium_types::crd::priority;
 use podium_types::kinds;
 use serde_json::{Value, json};
 
-use super::{Aggregator, Catalogue, Registration};
+use super::{Aggregator, DiscoveryCache, Registration};
 
 /// The priorities of a built-in group and of its versions; Kubernetes' lie about there.
 pub(super) const BUILT_IN: (i64, i64) = (17_000, 15);
@@ -18,10 +18,10 @@ const CUSTOM: (i64, i64) = (1000, 100);
 
 /// The servers that have a say in discovery, with what they have.
 #[derive(Default)]
-pub(in crate::http) struct Remote(Vec<(Arc<Registration>, Catalogue)>);
+pub(in crate::http) struct AggregatedServers(Vec<(Arc<Registration>, DiscoveryCache)>);
 
 impl Aggregator {
-    pub(in crate::http) fn remote(&self) -> Remote {
+    pub(in crate::http) fn remote(&self) -> AggregatedServers {
         let mut servers = self.registered(&self.pipeline.store().local());
         servers.retain(|server| server.is_in_force());
         servers.sort_by(|one, other| one.group.cmp(&other.group));
@@ -30,11 +30,11 @@ impl Aggregator {
             let catalogue = catalogues.get(&server.name).cloned().unwrap_or_default();
             (server, catalogue)
         };
-        Remote(servers.into_iter().map(known).collect())
+        AggregatedServers(servers.into_iter().map(known).collect())
     }
 }
 
-impl Remote {
+impl AggregatedServers {
     /// Adds them to a list of APIGroups.
     pub(in crate::http) fn among_groups(&self, mut groups: Vec<Value>) -> Vec<Value> {
         self.merge(&mut groups, "/name", |server, _| {
@@ -74,7 +74,7 @@ impl Remote {
         &self,
         groups: &mut Vec<Value>,
         name: &str,
-        entries: impl Fn(&Registration, &Catalogue) -> (Value, Value),
+        entries: impl Fn(&Registration, &DiscoveryCache) -> (Value, Value),
     ) {
         if self.0.is_empty() {
             return;

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use podium_types::kinds::autoscaling::inquiry::{About, Answer, Question, Reading};
+use podium_types::kinds::autoscaling::metric_query::{
+    MetricQuery, MetricResult, MetricSample, MetricSubject,
+};
 use podium_types::{Quantity, names};
 use serde::Deserialize;
 use serde_json::Value;
@@ -31,13 +33,13 @@ struct Values {
 #[serde(rename_all = "camelCase")]
 struct Item {
     #[serde(default)]
-    described_object: Described,
+    described_object: DescribedObject,
     value: Value,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Described {
+struct DescribedObject {
     name: String,
 }
 
@@ -46,10 +48,10 @@ impl Aggregator {
     ///
     /// # Errors
     /// A sentence for the autoscaler's condition.
-    pub async fn read_metric(&self, namespace: &str, question: &Question) -> Answer {
+    pub async fn read_metric(&self, namespace: &str, question: &MetricQuery) -> MetricResult {
         let (group, versions) = match question.about {
-            About::External => EXTERNAL,
-            About::Pods(_) | About::Object(_) => CUSTOM,
+            MetricSubject::External => EXTERNAL,
+            MetricSubject::Pods(_) | MetricSubject::Object(_) => CUSTOM,
         };
         let server =
             versions.iter().find_map(|it| self.server(group, it).filter(|it| it.is_available));
@@ -65,21 +67,21 @@ impl Aggregator {
     }
 
     /// What stands behind the namespace.
-    fn rest(&self, Question { metric, series, about }: &Question) -> Result<String, String> {
+    fn rest(&self, MetricQuery { metric, series, about }: &MetricQuery) -> Result<String, String> {
         let (metric, series) = (segment(metric)?, escaped(series));
         let of = match about {
-            About::External => return Ok(format!("{metric}?labelSelector={series}")),
-            About::Pods(pods) => {
+            MetricSubject::External => return Ok(format!("{metric}?labelSelector={series}")),
+            MetricSubject::Pods(pods) => {
                 let pods = escaped(pods);
                 return Ok(format!(
                     "pods/*/{metric}?labelSelector={pods}&metricLabelSelector={series}"
                 ));
             }
             // Its own, whichever is named.
-            About::Object(named) if named.group.is_empty() && named.kind == "Namespace" => {
+            MetricSubject::Object(named) if named.group.is_empty() && named.kind == "Namespace" => {
                 "metrics".to_owned()
             }
-            About::Object(named) => {
+            MetricSubject::Object(named) => {
                 let resource = scaling::resource_of(&self.pipeline, named)?;
                 format!("{}/{}", resource.names, segment(&named.name)?)
             }
@@ -95,11 +97,11 @@ fn segment(name: &str) -> Result<String, String> {
     }
 }
 
-fn reading(item: Item) -> Result<Reading, String> {
+fn reading(item: Item) -> Result<MetricSample, String> {
     let value = match &item.value {
         Value::String(text) => Quantity::parse(text),
         other => Quantity::parse(&other.to_string()),
     };
     let value = value.map_err(|_| "a value is no quantity")?;
-    Ok(Reading { of: item.described_object.name, value_milli: value.milli_value() })
+    Ok(MetricSample { of: item.described_object.name, value_milli: value.milli_value() })
 }

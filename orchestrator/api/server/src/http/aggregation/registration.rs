@@ -5,7 +5,7 @@ use podium_types::kinds::apiregistration::api_service::{availability, is_reserve
 use podium_types::object::{self, bool_at, i64_at, str_at};
 use serde_json::Value;
 
-use crate::callbacks::Callee;
+use crate::webhook_client::WebhookTarget;
 
 /// See the module.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub(in crate::http) struct Registration {
     pub(super) version: String,
     pub(super) group_priority: i64,
     pub(super) version_priority: i64,
-    pub(super) callee: Callee,
+    pub(super) callee: WebhookTarget,
     /// `insecureSkipTLSVerify`
     pub(super) trusts_anybody: bool,
     /// As the leader has last said.
@@ -34,7 +34,7 @@ impl Registration {
             version: version.to_owned(),
             group_priority: i64_at(spec, &["groupPriorityMinimum"]).unwrap_or_default(),
             version_priority: i64_at(spec, &["versionPriority"]).unwrap_or_default(),
-            callee: Callee::of(spec),
+            callee: WebhookTarget::of(spec),
             trusts_anybody: bool_at(spec, &["insecureSkipTLSVerify"]),
             is_available: availability(&object).is_some_and(|it| it["status"] == "True"),
         })

@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use podium_types::containment::contain;
+use podium_types::panic_containment::contain;
 use podium_types::time::InstantExt as _;
 use tokio::time::{Instant, sleep_until};
 
-use crate::http::reply::Body;
+use crate::http::response::Body;
 
-use super::clients::Memory;
+use super::clients::MemoryPermit;
 use super::limits::UNSENT_BYTES;
 
 /// Why a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Over {
+pub(super) enum CloseReason {
     /// Nothing was asked.
     Idle,
     /// An answer was not taken.
@@ -46,7 +46,7 @@ struct State {
 }
 
 /// A request, until its answer has ended.
-pub(super) struct UnderWay {
+pub(super) struct InFlightRequest {
     activity: Arc<Activity>,
     number: u64,
 }
@@ -67,16 +67,16 @@ impl Activity {
         self.lock().requests.len()
     }
 
-    pub(super) fn begin(self: &Arc<Self>) -> UnderWay {
+    pub(super) fn begin(self: &Arc<Self>) -> InFlightRequest {
         let mut state = self.lock();
         let number = state.begun;
         state.begun = state.begun.saturating_add(1);
         state.requests.insert(number, None);
-        UnderWay { activity: Arc::clone(self), number }
+        InFlightRequest { activity: Arc::clone(self), number }
     }
 
     /// Returns when the connection is good for nothing any more.
-    pub(super) async fn over(&self) -> Over {
+    pub(super) async fn over(&self) -> CloseReason {
         loop {
             let idle = *self.idle.lock().unwrap_or_else(PoisonError::into_inner);
             let look = self.lock().look(Instant::now(), idle, self.stall);
@@ -94,25 +94,25 @@ impl Activity {
 
 impl State {
     /// Whether it is over; if not, before when it cannot be.
-    fn look(&self, now: Instant, idle: Duration, stall: Duration) -> Result<Instant, Over> {
+    fn look(&self, now: Instant, idle: Duration, stall: Duration) -> Result<Instant, CloseReason> {
         if self.requests.is_empty() {
             let end = self.quiet_since.saturating_add(idle);
-            return if now >= end { Err(Over::Idle) } else { Ok(end) };
+            return if now >= end { Err(CloseReason::Idle) } else { Ok(end) };
         }
         let oldest = self.requests.values().flatten().min();
         let end =
             oldest.map_or(now.saturating_add(idle.min(stall)), |since| since.saturating_add(stall));
-        if now >= end { Err(Over::Stalled) } else { Ok(end) }
+        if now >= end { Err(CloseReason::Stalled) } else { Ok(end) }
     }
 }
 
-impl UnderWay {
+impl InFlightRequest {
     fn waits_since(&self, since: Option<Instant>) {
         self.activity.lock().requests.insert(self.number, since);
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         let mut state = self.activity.lock();
         state.requests.remove(&self.number);
@@ -121,16 +121,20 @@ impl Drop for UnderWay {
 }
 
 /// The body of an answer, handed out in pieces of bounded size. It keeps what its request has taken until it ends.
-pub(super) struct Answer {
+pub(super) struct ResponseBody {
     body: Body,
     /// Of the last piece that was made.
     rest: Bytes,
-    under_way: UnderWay,
-    _memory: Option<Memory>,
+    under_way: InFlightRequest,
+    _memory: Option<MemoryPermit>,
 }
 
-impl Answer {
-    pub(super) fn new(body: Body, under_way: UnderWay, memory: Option<Memory>) -> Self {
+impl ResponseBody {
+    pub(super) fn new(
+        body: Body,
+        under_way: InFlightRequest,
+        memory: Option<MemoryPermit>,
+    ) -> Self {
         Self { body, rest: Bytes::new(), under_way, _memory: memory }
     }
 
@@ -143,7 +147,7 @@ impl Answer {
     }
 }
 
-impl hyper::body::Body for Answer {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -194,12 +198,16 @@ mod tests {
     const IDLE: Duration = Duration::from_secs(10);
     const STALL: Duration = Duration::from_secs(300);
 
-    fn answer(activity: &Arc<Activity>, pieces: Vec<Vec<u8>>) -> Answer {
+    fn answer(activity: &Arc<Activity>, pieces: Vec<Vec<u8>>) -> ResponseBody {
         let frames = pieces.into_iter().map(|piece| Ok(Frame::data(Bytes::from(piece))));
-        Answer::new(StreamBody::new(stream::iter(frames)).boxed_unsync(), activity.begin(), None)
+        ResponseBody::new(
+            StreamBody::new(stream::iter(frames)).boxed_unsync(),
+            activity.begin(),
+            None,
+        )
     }
 
-    fn look(activity: &Activity, after: Duration) -> Option<Over> {
+    fn look(activity: &Activity, after: Duration) -> Option<CloseReason> {
         let state = activity.lock();
         let now = state.quiet_since + after;
         let look = state.look(now, IDLE, STALL);
@@ -210,11 +218,17 @@ mod tests {
     #[test]
     fn a_connection_without_requests_is_over_and_one_with_them_is_not() {
         let activity = Activity::new(IDLE, STALL);
-        assert_eq!((look(&activity, IDLE / 2), look(&activity, IDLE)), (None, Some(Over::Idle)));
+        assert_eq!(
+            (look(&activity, IDLE / 2), look(&activity, IDLE)),
+            (None, Some(CloseReason::Idle))
+        );
         let watch = activity.begin();
         assert_eq!(look(&activity, STALL * 20), None, "nothing happens for hours");
         drop(watch);
-        assert_eq!((look(&activity, IDLE / 2), look(&activity, IDLE)), (None, Some(Over::Idle)));
+        assert_eq!(
+            (look(&activity, IDLE / 2), look(&activity, IDLE)),
+            (None, Some(CloseReason::Idle))
+        );
     }
 
     #[tokio::test]
@@ -226,7 +240,7 @@ mod tests {
         slow.frame().await.expect("a piece").expect("no error");
         assert_eq!(
             (look(&activity, STALL / 2), look(&activity, STALL * 2)),
-            (None, Some(Over::Stalled))
+            (None, Some(CloseReason::Stalled))
         );
         while slow.frame().await.is_some() {}
         assert_eq!(look(&activity, STALL * 2), None, "it has taken all");

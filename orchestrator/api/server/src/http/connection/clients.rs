@@ -10,25 +10,25 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 
-use podium_limits::{Place, Share, Shares, Strangers, source};
+use podium_limits::{ConnectionSlot, Quota, QuotaPermit, UnauthenticatedPool, source};
 use tokio::sync::oneshot;
 
 use crate::authentication::person::PEOPLE;
 use crate::authentication::{MASTERS, User, dashboard_session};
 
-use super::limits::{Allowance, Limits, REQUEST_BYTES};
+use super::limits::{ClientLimits, Limits, REQUEST_BYTES};
 
 /// Memory that a request has taken.
-pub(in crate::http) type Memory = Share<String>;
+pub(in crate::http) type MemoryPermit = QuotaPermit<String>;
 type Closer = oneshot::Sender<Infallible>;
 
 /// See the module.
 pub(in crate::http) struct Clients {
     pub(in crate::http) limits: Limits,
     /// The memory of watches that have nothing to tell.
-    pub(in crate::http) watches: Shares<String>,
-    strangers: Strangers<Closer>,
-    strangers_memory: Shares<String>,
+    pub(in crate::http) watches: Quota<String>,
+    strangers: UnauthenticatedPool<Closer>,
+    strangers_memory: Quota<String>,
     users: Class,
     people: Class,
     nodes: Class,
@@ -36,41 +36,41 @@ pub(in crate::http) struct Clients {
 }
 
 struct Class {
-    allowance: Allowance,
-    connections: Shares<String>,
-    memory: Shares<String>,
+    allowance: ClientLimits,
+    connections: Quota<String>,
+    memory: Quota<String>,
 }
 
 /// A connection of somebody who has proven nothing.
-pub(super) struct Arrival {
+pub(super) struct PendingConnection {
     pub(super) address: IpAddr,
-    place: Place<Closer>,
+    place: ConnectionSlot<Closer>,
     displaced: oneshot::Receiver<Infallible>,
 }
 
 /// Who is on the other end of a connection.
 pub(super) struct Client {
     pub(super) user: User,
-    pub(super) allowance: Allowance,
-    memory: Shares<String>,
+    pub(super) allowance: ClientLimits,
+    memory: Quota<String>,
     /// By what its memory is counted.
     name: String,
 }
 
 /// What has to live as long as the connection's socket.
 #[expect(dead_code, reason = "held, not read")]
-pub(super) enum Held {
-    Stranger(Place<Closer>),
-    Known(Share<String>),
+pub(super) enum ConnectionPermit {
+    Stranger(ConnectionSlot<Closer>),
+    Known(QuotaPermit<String>),
 }
 
 /// Tells when a connection has to make room for others; never for one that is known.
-pub(super) struct Displaced(Option<oneshot::Receiver<Infallible>>);
+pub(super) struct EvictionSignal(Option<oneshot::Receiver<Infallible>>);
 
 impl Class {
-    fn new(allowance: Allowance) -> Self {
+    fn new(allowance: ClientLimits) -> Self {
         let (connections, memory) =
-            (Shares::new(allowance.connections), Shares::new(allowance.memory_bytes));
+            (Quota::new(allowance.connections), Quota::new(allowance.memory_bytes));
         Self { allowance, connections, memory }
     }
 }
@@ -78,9 +78,9 @@ impl Class {
 impl Clients {
     pub(in crate::http) fn new(limits: Limits) -> Self {
         Self {
-            watches: Shares::new(limits.watches_bytes),
-            strangers: Strangers::new(limits.strangers.connections),
-            strangers_memory: Shares::new(limits.strangers.memory_bytes),
+            watches: Quota::new(limits.watches_bytes),
+            strangers: UnauthenticatedPool::new(limits.strangers.connections),
+            strangers_memory: Quota::new(limits.strangers.memory_bytes),
             users: Class::new(limits.users),
             people: Class::new(limits.people),
             nodes: Class::new(limits.nodes),
@@ -90,30 +90,30 @@ impl Clients {
     }
 
     /// Lets a connection in whose other end is unknown.
-    pub(super) fn arrive(&self, address: IpAddr) -> Arrival {
+    pub(super) fn arrive(&self, address: IpAddr) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
-        Arrival { address, place: self.strangers.enter(address, closer), displaced }
+        PendingConnection { address, place: self.strangers.enter(address, closer), displaced }
     }
 
     /// The same connection when its user is known; `None` if the user's class, or the user, has too many.
     pub(super) fn identify(
         &self,
-        arrival: Arrival,
+        arrival: PendingConnection,
         user: User,
-    ) -> Option<(Client, Held, Displaced)> {
+    ) -> Option<(Client, ConnectionPermit, EvictionSignal)> {
         if user.is_anonymous() {
             let name = source(arrival.address).to_string();
             let (allowance, memory) = (self.limits.strangers, self.strangers_memory.clone());
             let client = Client { user, allowance, memory, name };
             return Some((
                 client,
-                Held::Stranger(arrival.place),
-                Displaced(Some(arrival.displaced)),
+                ConnectionPermit::Stranger(arrival.place),
+                EvictionSignal(Some(arrival.displaced)),
             ));
         }
         let client = self.known(user)?;
         let place = self.place(&client)?;
-        Some((client, Held::Known(place), Displaced(None)))
+        Some((client, ConnectionPermit::Known(place), EvictionSignal(None)))
     }
 
     /// Somebody who has proven who they are, however that was; `None` for a stranger.
@@ -124,7 +124,7 @@ impl Clients {
     }
 
     /// A place for a connection of somebody who is known; `None` if they, or their class, have too many.
-    pub(super) fn place(&self, client: &Client) -> Option<Share<String>> {
+    pub(super) fn place(&self, client: &Client) -> Option<QuotaPermit<String>> {
         self.class(&client.user)?.connections.take(client.name.clone(), 1)
     }
 
@@ -156,7 +156,7 @@ impl Clients {
     }
 }
 
-impl Arrival {
+impl PendingConnection {
     /// Returns when the connection has to make room.
     pub(super) async fn displaced(&mut self) {
         // Nothing is ever sent.
@@ -164,7 +164,7 @@ impl Arrival {
     }
 }
 
-impl Displaced {
+impl EvictionSignal {
     /// Returns when the connection has to make room.
     pub(super) async fn wait(&mut self) {
         match &mut self.0 {
@@ -180,7 +180,7 @@ impl Displaced {
 
 impl Client {
     /// What a new request takes; `None` if this client, or its class, has too much under way.
-    pub(super) fn take(&self) -> Option<Memory> {
+    pub(super) fn take(&self) -> Option<MemoryPermit> {
         self.memory.take(self.name.clone(), REQUEST_BYTES)
     }
 }

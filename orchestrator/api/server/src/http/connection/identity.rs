@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use http::HeaderMap;
 use tokio::sync::watch;
 
-use crate::audit::Witness;
+use crate::audit::AuditContext;
 use crate::authentication::bearer_token::bearer;
-use crate::authentication::oidc::{Coming, Pass, Unproven};
+use crate::authentication::oidc::{PendingFetch, UnverifiedToken, VerifiedToken};
 use crate::authentication::service_account::{self, TokenError};
 use crate::authentication::tokens::{Claims, Keys};
 use crate::authentication::{dashboard_session, person};
@@ -26,40 +26,40 @@ use crate::http::Server;
 use crate::status::Status;
 
 use super::activity::Activity;
-use super::clients::{Client, Displaced, Held};
+use super::clients::{Client, ConnectionPermit, EvictionSignal};
 
 /// One connection's client.
-pub(in crate::http) struct Guest {
+pub(in crate::http) struct Authenticator {
     /// By the certificate; a stranger without.
     client: Arc<Client>,
     activity: Arc<Activity>,
     /// The socket has it, and may outlive this.
-    held: Weak<Mutex<Kept>>,
+    held: Weak<Mutex<ConnectionGuards>>,
     proven: watch::Sender<bool>,
     /// It has become known by a request for which nothing was done yet.
     is_fresh: AtomicBool,
     /// The last good token: clients show the same again and again.
-    shown: Mutex<Option<Arc<Shown>>>,
+    shown: Mutex<Option<Arc<PresentedToken>>>,
     /// The same of an identity provider.
     passed: Mutex<Option<Passed>>,
 }
 
 /// What ends with a connection's socket.
 #[allow(dead_code, reason = "held, not read")]
-pub(super) struct Kept {
-    place: Held,
+pub(super) struct ConnectionGuards {
+    place: ConnectionPermit,
     /// Of the request by which it has become a stream.
-    witness: Option<Box<Witness>>,
+    witness: Option<Box<AuditContext>>,
 }
 
-impl From<Held> for Kept {
-    fn from(place: Held) -> Self {
+impl From<ConnectionPermit> for ConnectionGuards {
+    fn from(place: ConnectionPermit) -> Self {
         Self { place, witness: None }
     }
 }
 
 /// A token that the cluster has signed.
-pub(super) struct Shown {
+pub(super) struct PresentedToken {
     text: String,
     /// By which it was opened; others may know it no more.
     keys: Arc<Keys>,
@@ -70,26 +70,26 @@ pub(super) struct Shown {
 /// A token of a provider that has counted.
 struct Passed {
     text: String,
-    pass: Pass,
+    pass: VerifiedToken,
     client: Arc<Client>,
 }
 
 /// Who has sent a request.
-pub(super) enum Sender {
+pub(super) enum AuthenticationResult {
     /// Somebody who is known, or a stranger who says nothing else; an error if the token is good for nothing, or if its user has too
     /// much already.
     Certain(Result<Arc<Client>, Status>),
     /// The token is bound to something that this server does not know: any more, or yet.
-    Doubtful(Arc<Shown>),
+    Doubtful(Arc<PresentedToken>),
     /// The token may be signed by a key that its provider is being asked for.
-    Early(String, Coming),
+    Early(String, PendingFetch),
 }
 
-impl Guest {
+impl Authenticator {
     pub(super) fn new(
         client: Client,
         activity: Arc<Activity>,
-        held: &Arc<Mutex<Kept>>,
+        held: &Arc<Mutex<ConnectionGuards>>,
         proven: watch::Sender<bool>,
     ) -> Self {
         Self {
@@ -109,15 +109,17 @@ impl Guest {
     }
 
     /// Who has sent a request with these headers. Does not wait.
-    pub(super) fn sender(&self, server: &Server, headers: &HeaderMap) -> Sender {
+    pub(super) fn sender(&self, server: &Server, headers: &HeaderMap) -> AuthenticationResult {
         let token = if self.client.user.is_anonymous() { bearer(headers) } else { None };
-        let Some(token) = token else { return Sender::Certain(Ok(Arc::clone(&self.client))) };
+        let Some(token) = token else {
+            return AuthenticationResult::Certain(Ok(Arc::clone(&self.client)));
+        };
         let Some(shown) = self.open(server, &token) else {
             return self.visitor(server, &token).unwrap_or_else(|| self.outsider(server, token));
         };
         match server.pipeline.check_token(&shown.claims) {
-            Err(TokenError::Absent(..)) => Sender::Doubtful(shown),
-            checked => Sender::Certain(self.judge(server, &shown, checked)),
+            Err(TokenError::Absent(..)) => AuthenticationResult::Doubtful(shown),
+            checked => AuthenticationResult::Certain(self.judge(server, &shown, checked)),
         }
     }
 
@@ -125,7 +127,7 @@ impl Guest {
     pub(super) async fn ask_again(
         &self,
         server: &Server,
-        shown: &Shown,
+        shown: &PresentedToken,
     ) -> Result<Arc<Client>, Status> {
         let checked = server.pipeline.check_token_anew(&shown.claims).await?;
         self.judge(server, shown, checked)
@@ -137,19 +139,19 @@ impl Guest {
     }
 
     /// Whether a request is one too many of a stranger.
-    pub(super) fn is_greedy(&self, server: &Server, sender: &Sender) -> bool {
+    pub(super) fn is_greedy(&self, server: &Server, sender: &AuthenticationResult) -> bool {
         let is_stranger = match sender {
-            Sender::Certain(Ok(client)) => client.user.is_anonymous(),
+            AuthenticationResult::Certain(Ok(client)) => client.user.is_anonymous(),
             // Tokens of pods that are gone are signed, too.
-            Sender::Certain(Err(_)) | Sender::Doubtful(_) | Sender::Early(..) => {
-                !*self.proven.borrow()
-            }
+            AuthenticationResult::Certain(Err(_))
+            | AuthenticationResult::Doubtful(_)
+            | AuthenticationResult::Early(..) => !*self.proven.borrow(),
         };
         is_stranger && self.activity.under_way() > server.clients.limits.strangers.streams as usize
     }
 
     /// Returns when the connection has to make room for others, which nobody has to who is known.
-    pub(super) async fn displaced(&self, displaced: &mut Displaced) {
+    pub(super) async fn displaced(&self, displaced: &mut EvictionSignal) {
         displaced.wait().await;
         if *self.proven.borrow() {
             // It has left its place by itself.
@@ -158,33 +160,35 @@ impl Guest {
     }
 
     /// The request has turned the connection into a stream, and is over when that is.
-    pub(in crate::http) fn end_with(&self, witness: Box<Witness>) {
+    pub(in crate::http) fn end_with(&self, witness: Box<AuditContext>) {
         if let Some(held) = self.held.upgrade() {
             held.lock().unwrap_or_else(PoisonError::into_inner).witness = Some(witness);
         }
     }
 
     /// Authenticates an OIDC token. Does not wait.
-    fn outsider(&self, server: &Server, text: String) -> Sender {
+    fn outsider(&self, server: &Server, text: String) -> AuthenticationResult {
         let providers = &server.providers;
         let mut known = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
         let holds = |it: &&Passed| it.text == text && providers.holds(&it.pass);
         if let Some(passed) = known.as_ref().filter(holds) {
-            return Sender::Certain(self.let_in(server, &passed.client));
+            return AuthenticationResult::Certain(self.let_in(server, &passed.client));
         }
         let pass = match providers.open(&text) {
             Ok(pass) => pass,
-            Err(Unproven { coming: Some(coming), .. }) => return Sender::Early(text, coming),
-            Err(Unproven { error, .. }) => {
+            Err(UnverifiedToken { coming: Some(coming), .. }) => {
+                return AuthenticationResult::Early(text, coming);
+            }
+            Err(UnverifiedToken { error, .. }) => {
                 tracing::debug!(%error, "a token counts for nothing");
-                return Sender::Certain(Err(Status::unauthorized()));
+                return AuthenticationResult::Certain(Err(Status::unauthorized()));
             }
         };
         let Some(client) = server.clients.known(pass.user.clone()) else {
-            return Sender::Certain(Err(Status::unauthorized()));
+            return AuthenticationResult::Certain(Err(Status::unauthorized()));
         };
         let passed = known.insert(Passed { text, pass, client: Arc::new(client) });
-        Sender::Certain(self.let_in(server, &passed.client))
+        AuthenticationResult::Certain(self.let_in(server, &passed.client))
     }
 
     /// The same when the provider has been asked for its keys. Until then the request is a stranger's, in their memory.
@@ -192,38 +196,41 @@ impl Guest {
         &self,
         server: &Server,
         text: String,
-        coming: Coming,
+        coming: PendingFetch,
     ) -> Result<Arc<Client>, Status> {
         let _memory = self.client.take().ok_or_else(Status::busy)?;
         coming.arrival().await;
         match self.outsider(server, text) {
-            Sender::Certain(asks) => asks,
-            Sender::Doubtful(_) | Sender::Early(..) => Err(Status::unauthorized()),
+            AuthenticationResult::Certain(asks) => asks,
+            AuthenticationResult::Doubtful(_) | AuthenticationResult::Early(..) => {
+                Err(Status::unauthorized())
+            }
         }
     }
 
     /// Who has shown a pass; `None` if the token is none that counts. Does not wait.
-    fn visitor(&self, server: &Server, text: &str) -> Option<Sender> {
+    fn visitor(&self, server: &Server, text: &str) -> Option<AuthenticationResult> {
         let pipeline = &server.pipeline;
         let keys = pipeline.token_keys()?;
         let user = dashboard_session::open(&keys, text, pipeline.now().wall.as_second())?;
         if !person::is_on_record(&user, &pipeline.store().local()) {
-            return Some(Sender::Certain(Err(Status::unauthorized())));
+            return Some(AuthenticationResult::Certain(Err(Status::unauthorized())));
         }
         let client = Arc::new(server.clients.known(user)?);
-        Some(Sender::Certain(self.let_in(server, &client)))
+        Some(AuthenticationResult::Certain(self.let_in(server, &client)))
     }
 
-    fn open(&self, server: &Server, text: &str) -> Option<Arc<Shown>> {
+    fn open(&self, server: &Server, text: &str) -> Option<Arc<PresentedToken>> {
         let keys = server.pipeline.token_keys()?;
         let mut known = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = |shown: &&Arc<Shown>| shown.text == text && Arc::ptr_eq(&shown.keys, &keys);
+        let same =
+            |shown: &&Arc<PresentedToken>| shown.text == text && Arc::ptr_eq(&shown.keys, &keys);
         if let Some(shown) = known.as_ref().filter(same) {
             return Some(Arc::clone(shown));
         }
         let claims = keys.open(text).filter(Claims::is_for_the_api)?;
         let client = Arc::new(server.clients.known(service_account::user(&claims))?);
-        let shown = Arc::new(Shown { text: text.to_owned(), keys, claims, client });
+        let shown = Arc::new(PresentedToken { text: text.to_owned(), keys, claims, client });
         *known = Some(Arc::clone(&shown));
         Some(shown)
     }
@@ -231,7 +238,7 @@ impl Guest {
     fn judge(
         &self,
         server: &Server,
-        shown: &Shown,
+        shown: &PresentedToken,
         checked: Result<(), TokenError>,
     ) -> Result<Arc<Client>, Status> {
         let user = &shown.client.user.name;
@@ -256,7 +263,8 @@ impl Guest {
         // Before the stranger's place is given back: that looks like having to leave.
         self.proven.send_replace(true);
         if let Some(held) = self.held.upgrade() {
-            held.lock().unwrap_or_else(PoisonError::into_inner).place = Held::Known(place);
+            held.lock().unwrap_or_else(PoisonError::into_inner).place =
+                ConnectionPermit::Known(place);
         }
         Ok(Arc::clone(client))
     }

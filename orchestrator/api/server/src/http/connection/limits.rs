@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use podium_limits::Bounds;
+use podium_limits::QuotaLimits;
 
 const MIB: usize = 1024 * 1024;
 
@@ -37,7 +37,7 @@ pub(in crate::http) const UNSENT_BYTES: usize = 32 * 1024;
 /// What one HTTP/2 stream, and one connection, may send ahead of being read.
 pub(super) const WINDOW_BYTES: u32 = 64 * 1024;
 /// Requests at a time on an HTTP/2 connection without a certificate. Its client may show a token with the first of them, and has to be told
-/// before; those beyond [`Allowance::streams`] of a stranger are refused unheard, and take next to nothing.
+/// before; those beyond [`ClientLimits::streams`] of a stranger are refused unheard, and take next to nothing.
 pub(super) const NEWCOMER_STREAMS: u32 = 64;
 /// What such a one takes until the client has read that it is refused.
 #[cfg(test)]
@@ -55,19 +55,19 @@ pub(super) const CLOSING_TIME: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Who has not proven anything, yet or ever.
-    pub strangers: Allowance,
+    pub strangers: ClientLimits,
     /// Who has a certificate of the cluster or a token, and is none of the others.
-    pub users: Allowance,
+    pub users: ClientLimits,
     /// Those whom `podium user add` has let in: they are who stops a pod that takes all places of users.
-    pub people: Allowance,
+    pub people: ClientLimits,
     /// Nodes.
-    pub nodes: Allowance,
+    pub nodes: ClientLimits,
     /// Who may do everything: there has to be a way in when everything else is used up.
-    pub administrators: Allowance,
+    pub administrators: ClientLimits,
     /// Memory for watches that have nothing to tell, whosever they are.
-    pub watches_bytes: Bounds,
+    pub watches_bytes: QuotaLimits,
     /// How many requests are worked on at once.
-    pub seating: Seating,
+    pub seating: SeatLimits,
     /// For the TLS handshake. A slow machine takes some 100 ms, a lost packet is repeated after a second.
     pub handshake: Duration,
     /// For a whole body: the largest in this time is 50 kB a second.
@@ -80,7 +80,7 @@ pub struct Limits {
 
 /// The seats that priority levels share.
 #[derive(Clone, Copy, Debug)]
-pub struct Seating {
+pub struct SeatLimits {
     /// How many there are. Most requests wait for the store most of their time, which commits dozens together.
     pub seats: u64,
     /// A request that has had its seats for so long, and waits for something, loses them to those who wait for seats. It is longer than a
@@ -92,11 +92,11 @@ pub struct Seating {
 
 /// What one class of clients may take.
 #[derive(Clone, Copy, Debug)]
-pub struct Allowance {
+pub struct ClientLimits {
     /// Connections.
-    pub connections: Bounds,
+    pub connections: QuotaLimits,
     /// Memory for requests under way, watches among them.
-    pub memory_bytes: Bounds,
+    pub memory_bytes: QuotaLimits,
     /// Requests at a time on one HTTP/2 connection.
     pub streams: u32,
     /// The head of a request: its line and headers. `kubectl exec` has its whole command there.
@@ -107,26 +107,26 @@ pub struct Allowance {
 
 impl Limits {
     /// What a connection is told that has no certificate: it may turn out to be a user's. Less counts as long as it is a stranger's.
-    pub(super) fn newcomer(&self) -> Allowance {
+    pub(super) fn newcomer(&self) -> ClientLimits {
         let idle = self.users.idle.max(self.strangers.idle);
-        Allowance { streams: NEWCOMER_STREAMS, idle, ..self.strangers }
+        ClientLimits { streams: NEWCOMER_STREAMS, idle, ..self.strangers }
     }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        let known = Allowance {
-            connections: Bounds { all: 192, each: 192 },
-            memory_bytes: Bounds { all: 64 * MIB, each: 64 * MIB },
+        let known = ClientLimits {
+            connections: QuotaLimits { all: 192, each: 192 },
+            memory_bytes: QuotaLimits { all: 64 * MIB, each: 64 * MIB },
             // Informers use one stream per watch.
             streams: 250,
             head_bytes: 128 * 1024,
             // Go's clients close theirs after 90 s: they should be the first, or a request may cross the closing.
             idle: Duration::from_secs(120),
         };
-        let bounds = |all, each| Bounds { all, each };
+        let bounds = |all, each| QuotaLimits { all, each };
         Self {
-            strangers: Allowance {
+            strangers: ClientLimits {
                 connections: bounds(96, 24),
                 memory_bytes: bounds(4 * MIB, MIB),
                 // They may only ask whether the server lives, and for its certificate.
@@ -135,24 +135,24 @@ impl Default for Limits {
                 idle: Duration::from_secs(10),
             },
             // One whole body fits beside the requests of whoever sends it.
-            users: Allowance {
+            users: ClientLimits {
                 connections: bounds(192, 64),
                 memory_bytes: bounds(32 * MIB, 16 * MIB),
                 ..known
             },
-            people: Allowance {
+            people: ClientLimits {
                 connections: bounds(192, 64),
                 memory_bytes: bounds(24 * MIB, 16 * MIB),
                 ..known
             },
-            nodes: Allowance {
+            nodes: ClientLimits {
                 connections: bounds(192, 8),
                 memory_bytes: bounds(32 * MIB, 16 * MIB),
                 ..known
             },
             administrators: known,
             watches_bytes: bounds(64 * MIB, 48 * MIB),
-            seating: Seating {
+            seating: SeatLimits {
                 seats: 128,
                 patience: Duration::from_millis(50),
                 wait: Duration::from_secs(15),

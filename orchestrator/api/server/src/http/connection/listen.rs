@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::GracefulConnection;
 use podium_store::StoreHandle;
-use podium_types::containment::{contain, contain_future};
+use podium_types::panic_containment::{contain, contain_future};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -30,22 +30,22 @@ use rustls::server::ResolvesServerCert;
 
 use crate::authentication::User;
 use crate::authentication::client_certificate::{AdminKey, CertificateError, ClientVerifier};
-use crate::http::browser::Asker;
-use crate::http::watching::closed;
-use crate::http::{Reply, Server, audited, metered, receive, reply};
+use crate::http::browser::Requester;
+use crate::http::watch_stream::closed;
+use crate::http::{Reply, Server, audit_filter, request_body, request_metrics, response};
 use crate::panics::COMPONENT;
 use crate::status::Status;
 
-use super::activity::{Activity, Answer, Over};
-use super::aside::{self, Aside, Beginner};
-use super::clients::{Arrival, Clients, Displaced, Memory};
-use super::identity::{Guest, Kept, Sender};
+use super::activity::{Activity, CloseReason, ResponseBody};
+use super::clients::{Clients, EvictionSignal, MemoryPermit, PendingConnection};
+use super::handshake_thread::{self, HandshakeThread, RequestExecutor};
+use super::identity::{AuthenticationResult, Authenticator, ConnectionGuards};
 use super::limits::{
-    ALIVE_INTERVAL, Allowance, CLOSING_TIME, ERRORS_MAX, RESETS_MAX, UNSENT_BYTES, WINDOW_BYTES,
+    ALIVE_INTERVAL, CLOSING_TIME, ClientLimits, ERRORS_MAX, RESETS_MAX, UNSENT_BYTES, WINDOW_BYTES,
 };
 use super::socket::Socket;
-use crate::authentication::revocation::deleted_user::{self, Dismissal};
-use crate::authentication::revocation::{Warrant, Warrants};
+use crate::authentication::revocation::deleted_user::{self, DisconnectSignal};
+use crate::authentication::revocation::{ConnectionCredential, RevocationWatcher};
 
 /// After an error of accept: for a connection that was closed to be gone.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
@@ -74,9 +74,9 @@ pub struct TlsParts {
 }
 
 /// What it takes to find out who is there, and to serve them.
-struct Door {
+struct ConnectionAcceptor {
     acceptor: TlsAcceptor,
-    warrants: Arc<Warrants>,
+    warrants: Arc<RevocationWatcher>,
     server: Arc<Server>,
     /// Where strangers are served, and everybody is one at first.
     aside: Handle,
@@ -130,12 +130,17 @@ pub async fn serve(
     admin: AdminKey,
     shutdown: impl Future<Output = ()>,
 ) {
-    let aside = Aside::start();
-    let warrants = Warrants::new(Arc::clone(server.pipeline.store()), admin);
+    let aside = HandshakeThread::start();
+    let warrants = RevocationWatcher::new(Arc::clone(server.pipeline.store()), admin);
     // It ends with this function.
     let mut beside = JoinSet::new();
     beside.spawn(Arc::clone(&warrants).follow());
-    let door = Door { acceptor, warrants, server: Arc::clone(&server), aside: aside.handle() };
+    let door = ConnectionAcceptor {
+        acceptor,
+        warrants,
+        server: Arc::clone(&server),
+        aside: aside.handle(),
+    };
     let door = Arc::new(door);
     let mut shutdown = std::pin::pin!(shutdown);
     let mut connections = JoinSet::new();
@@ -175,26 +180,26 @@ async fn make_room(clients: &Clients, error: &io::Error, complained: &mut Option
 }
 
 /// Finds out who is there, and serves them. Who is known leaves the strangers' thread.
-async fn enter(door: Arc<Door>, stream: TcpStream, arrival: Arrival) {
+async fn enter(door: Arc<ConnectionAcceptor>, stream: TcpStream, arrival: PendingConnection) {
     let changes = door.warrants.changes();
     let shaking = {
         let door = Arc::clone(&door);
         async move { handshake(&door, stream, arrival).await }
     };
-    let shaken = aside::run(&door.aside, shaking).await.flatten();
+    let shaken = handshake_thread::run(&door.aside, shaking).await.flatten();
     let Some((stream, (user, warrant), arrival)) = shaken else { return };
     let warrant = Arc::new(warrant);
     let ended = Arc::clone(&door.warrants).ended(Arc::clone(&warrant), changes);
     let dismissal = deleted_user::or(deleted_user::of(&user, door.server.pipeline.store()), ended);
     let (server, is_stranger) = (Arc::clone(&door.server), user.is_anonymous());
     let (proven, begins_known) = watch::channel(false);
-    let beginner = Beginner { home: Handle::current(), proven: begins_known.clone() };
+    let beginner = RequestExecutor { home: Handle::current(), proven: begins_known.clone() };
     let serving = async move {
         connection(stream, (user, arrival), (warrant, dismissal), &server, (proven, beginner))
             .await;
     };
     if is_stranger {
-        aside::serve(&door.aside, serving, begins_known).await;
+        handshake_thread::serve(&door.aside, serving, begins_known).await;
     } else {
         serving.await;
     }
@@ -202,10 +207,10 @@ async fn enter(door: Arc<Door>, stream: TcpStream, arrival: Arrival) {
 
 /// Finds out who is there; `None` if that takes too long, or others need the place.
 async fn handshake(
-    Door { acceptor, warrants, server, .. }: &Door,
+    ConnectionAcceptor { acceptor, warrants, server, .. }: &ConnectionAcceptor,
     stream: TcpStream,
-    mut arrival: Arrival,
-) -> Option<(TlsStream<TcpStream>, (User, Warrant), Arrival)> {
+    mut arrival: PendingConnection,
+) -> Option<(TlsStream<TcpStream>, (User, ConnectionCredential), PendingConnection)> {
     let interval = ALIVE_INTERVAL.checked_div(3).unwrap_or_default();
     let keepalive = TcpKeepalive::new().with_time(ALIVE_INTERVAL).with_interval(interval);
     // Events are small and wanted now; who is cut off is to be noticed. Without the options both only come later.
@@ -239,10 +244,10 @@ async fn handshake(
 /// Answers requests until the connection ends, or is over.
 async fn connection(
     stream: TlsStream<TcpStream>,
-    (user, arrival): (User, Arrival),
-    (warrant, dismissal): (Arc<Warrant>, Dismissal),
+    (user, arrival): (User, PendingConnection),
+    (warrant, dismissal): (Arc<ConnectionCredential>, DisconnectSignal),
     server: &Arc<Server>,
-    (proven, beginner): (watch::Sender<bool>, Beginner),
+    (proven, beginner): (watch::Sender<bool>, RequestExecutor),
 ) {
     let (name, address) = (user.name.clone(), arrival.address);
     let Some((client, held, mut displaced)) = server.clients.identify(arrival, user) else {
@@ -252,8 +257,8 @@ async fn connection(
     let activity = Activity::new(client.allowance.idle, limits.stall);
     let is_stranger = client.user.is_anonymous();
     let builder = http(&if is_stranger { limits.newcomer() } else { client.allowance }, beginner);
-    let held = Arc::new(Mutex::new(Kept::from(held)));
-    let guest = Arc::new(Guest::new(client, Arc::clone(&activity), &held, proven));
+    let held = Arc::new(Mutex::new(ConnectionGuards::from(held)));
+    let guest = Arc::new(Authenticator::new(client, Arc::clone(&activity), &held, proven));
     let service = service_fn(|mut request: Request<Incoming>| {
         let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
         let under_way = activity.begin();
@@ -263,7 +268,8 @@ async fn connection(
                 // Nothing is kept of it, and its task is small.
                 drop(request);
                 let status = rejected.map_or_else(Status::internal, |_| Status::busy());
-                let reply = reply::status(&status).map(|body| Answer::new(body, under_way, None));
+                let reply =
+                    response::status(&status).map(|body| ResponseBody::new(body, under_way, None));
                 return Either::Left(ready(Ok::<_, Infallible>(reply)));
             }
         };
@@ -273,7 +279,7 @@ async fn connection(
         let answering = async move {
             let answering = std::pin::pin!(answer(&server, &guest, sender, request));
             let (reply, memory) = or_internal_error(answering).await;
-            Ok(reply.map(|body| Answer::new(body, under_way, memory)))
+            Ok(reply.map(|body| ResponseBody::new(body, under_way, memory)))
         };
         Either::Right(Box::pin(answering))
     });
@@ -285,8 +291,8 @@ async fn connection(
         () = guest.displaced(&mut displaced) => return tracing::debug!("a stranger made room for others"),
         () = dismissal => return tracing::debug!(user = name, "is no user any more"),
         over = activity.over() => match over {
-            Over::Idle => close(connection, &guest, &mut displaced).await,
-            Over::Stalled => return tracing::debug!(user = name, "does not take its answers"),
+            CloseReason::Idle => close(connection, &guest, &mut displaced).await,
+            CloseReason::Stalled => return tracing::debug!(user = name, "does not take its answers"),
         },
         () = closed(&mut closing) => close(connection, &guest, &mut displaced).await,
     };
@@ -298,8 +304,8 @@ async fn connection(
 /// Takes no more requests, and gives those under way a little time.
 async fn close<Connection: GracefulConnection>(
     mut connection: std::pin::Pin<&mut Connection>,
-    guest: &Guest,
-    displaced: &mut Displaced,
+    guest: &Authenticator,
+    displaced: &mut EvictionSignal,
 ) -> Result<(), Connection::Error> {
     connection.as_mut().graceful_shutdown();
     tokio::select! {
@@ -309,7 +315,7 @@ async fn close<Connection: GracefulConnection>(
 }
 
 /// HTTP as far as one class of clients may use it.
-fn http(allowance: &Allowance, beginner: Beginner) -> auto::Builder<Beginner> {
+fn http(allowance: &ClientLimits, beginner: RequestExecutor) -> auto::Builder<RequestExecutor> {
     let mut builder = auto::Builder::new(beginner);
     builder
         .http1()
@@ -334,14 +340,16 @@ fn http(allowance: &Allowance, beginner: Beginner) -> auto::Builder<Beginner> {
 /// Answers one request, if its client has not too much under way.
 async fn answer(
     server: &Server,
-    guest: &Guest,
-    sender: Sender,
+    guest: &Authenticator,
+    sender: AuthenticationResult,
     request: Request<Incoming>,
-) -> (Reply, Option<Memory>) {
+) -> (Reply, Option<MemoryPermit>) {
     let asks = match sender {
-        Sender::Certain(asks) => asks,
-        Sender::Doubtful(shown) => guest.ask_again(server, &shown).await,
-        Sender::Early(token, coming) => guest.wait_for_keys(server, token, coming).await,
+        AuthenticationResult::Certain(asks) => asks,
+        AuthenticationResult::Doubtful(shown) => guest.ask_again(server, &shown).await,
+        AuthenticationResult::Early(token, coming) => {
+            guest.wait_for_keys(server, token, coming).await
+        }
     };
     if guest.is_fresh() {
         // The connection leaves the strangers' thread before anything is done for it.
@@ -349,19 +357,19 @@ async fn answer(
     }
     let client = Arc::clone(asks.as_ref().unwrap_or(guest.client()));
     let (asked, user) = (server.asked(&request), asks.is_ok().then_some(&client.user));
-    let metered = metered::begin(server, &request, &asked, user);
-    let witness = audited::begin(server, &request, &asked, user);
+    let metered = request_metrics::begin(server, &request, &asked, user);
+    let witness = audit_filter::begin(server, &request, &asked, user);
     let work = async {
         match asks.and_then(|client| client.take().ok_or_else(Status::busy)) {
             Ok(memory) => {
                 let is_certified = !guest.client().user.is_anonymous();
-                let asker = Asker { user: &client.user, is_certified, memory: &memory };
+                let asker = Requester { user: &client.user, is_certified, memory: &memory };
                 (server.meet(request, &asked, asker).await, Some(memory))
             }
             Err(status) => {
                 let time = server.clients.limits.refused_body;
-                receive::discard(request.into_body(), &client.user, time).await;
-                (reply::status(&status), None)
+                request_body::discard(request.into_body(), &client.user, time).await;
+                (response::status(&status), None)
             }
         }
     };
@@ -372,7 +380,7 @@ async fn answer(
         None => work.await,
         Some(witness) => {
             let (reply, memory) = witness.follow(work).await;
-            (audited::end(witness, reply, guest), memory)
+            (audit_filter::end(witness, reply, guest), memory)
         }
     };
     (metered.end(reply), memory)
@@ -380,8 +388,8 @@ async fn answer(
 
 /// Turns a panic into a 500 response.
 async fn or_internal_error(
-    work: impl Future<Output = (Reply, Option<Memory>)> + Unpin,
-) -> (Reply, Option<Memory>) {
+    work: impl Future<Output = (Reply, Option<MemoryPermit>)> + Unpin,
+) -> (Reply, Option<MemoryPermit>) {
     let result = contain_future(COMPONENT, work).await;
-    result.unwrap_or_else(|panic| (reply::status(&Status::panicked(&panic)), None))
+    result.unwrap_or_else(|panic| (response::status(&Status::panicked(&panic)), None))
 }

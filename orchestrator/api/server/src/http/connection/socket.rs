@@ -11,18 +11,22 @@ use std::task::{Context, Poll};
 use futures::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::identity::Kept;
-use crate::authentication::revocation::deleted_user::Dismissal;
+use super::identity::ConnectionGuards;
+use crate::authentication::revocation::deleted_user::DisconnectSignal;
 
 pub(super) struct Socket<Stream> {
     stream: Stream,
     /// `None` once it has come.
-    dismissal: Option<Dismissal>,
-    _held: Arc<Mutex<Kept>>,
+    dismissal: Option<DisconnectSignal>,
+    _held: Arc<Mutex<ConnectionGuards>>,
 }
 
 impl<Stream> Socket<Stream> {
-    pub(super) fn new(stream: Stream, held: Arc<Mutex<Kept>>, dismissal: Dismissal) -> Self {
+    pub(super) fn new(
+        stream: Stream,
+        held: Arc<Mutex<ConnectionGuards>>,
+        dismissal: DisconnectSignal,
+    ) -> Self {
         Self { stream, dismissal: Some(dismissal), _held: held }
     }
 

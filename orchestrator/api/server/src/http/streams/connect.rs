@@ -5,14 +5,14 @@ use podium_types::resource::Action;
 use serde_json::{Value, json};
 
 use crate::http::route::ResourcePath;
-use crate::http::{Context, Server};
+use crate::http::{RequestContext, Server};
 use crate::status::Status;
 
 impl Server {
     /// Asks about the connection that a request wants, of somebody who may have it; `container` is that of an exec or attach.
     pub(super) async fn admit_connection(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &ResourcePath,
         container: &str,
     ) -> Result<(), Status> {

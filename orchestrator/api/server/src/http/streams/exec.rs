@@ -9,8 +9,8 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::http::reply::Reply;
-use crate::http::{Context, Server};
+use crate::http::response::Reply;
+use crate::http::{RequestContext, Server};
 use crate::status::Status;
 use crate::streams::{ExecExit, ExecRequest, ExecSession, TerminalSize};
 
@@ -19,7 +19,7 @@ use super::{spdy, websocket};
 impl Server {
     pub(in crate::http) async fn run(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         pod: &Value,
         container: String,
         attach: bool,

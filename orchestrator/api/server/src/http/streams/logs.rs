@@ -14,9 +14,9 @@ use podium_types::object;
 use serde_json::Value;
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::http::reply::{self, Reply};
-use crate::http::watching::closed;
-use crate::http::{Context, Server};
+use crate::http::response::{self, Reply};
+use crate::http::watch_stream::closed;
+use crate::http::{RequestContext, Server};
 use crate::status::Status;
 
 use super::websocket;
@@ -27,14 +27,14 @@ const BASE64: &str = "base64.binary.k8s.io";
 impl Server {
     pub(in crate::http) async fn log(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         pod: &Value,
         container: String,
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let options = options::parse(&context.query, self.pipeline.now().wall, container)?;
         if object::str_at(pod, &["spec", "nodeName"]).unwrap_or_default().is_empty() {
-            return Ok(reply::empty(204));
+            return Ok(response::empty(204));
         }
         let follows = options.follow;
         let pieces = self.streams.logs(pod, options).await?;
@@ -62,8 +62,8 @@ impl Server {
             return Ok(reply);
         }
         if !follows {
-            return Ok(reply::text_stream(pieces));
+            return Ok(response::text_stream(pieces));
         }
-        Ok(reply::text_stream(pieces.take_until(end)))
+        Ok(response::text_stream(pieces.take_until(end)))
     }
 }

@@ -18,12 +18,12 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::admission::VersionGate;
-use crate::http::forms::body::yaml_documents;
-use crate::http::reply::{self, Reply};
+use crate::http::content::body::yaml_documents;
+use crate::http::response::{self, Reply};
 use crate::http::route::ResourcePath;
-use crate::http::watching::closed;
-use crate::http::{Context, Server};
-use crate::machines::{BootLog, ImageArchive, ImageBody, MachineStreams, Order};
+use crate::http::watch_stream::closed;
+use crate::http::{RequestContext, Server};
+use crate::machines::{BootLog, ImageArchive, ImageBody, MachineCommand, MachineStreams};
 use crate::status::{self, Status};
 
 /// A config goes to its machine in one frame. Only `cluster.manifests` can make it larger, and they count for a new cluster alone.
@@ -34,7 +34,7 @@ const TRIAL_SECONDS: u32 = 40;
 impl Server {
     pub(in crate::http) async fn handle_machine(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &ResourcePath,
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
@@ -62,26 +62,28 @@ impl Server {
                 return self.take_image(context, machines, path, request).await;
             }
             Some(Action::MachineReport) => {
-                return Ok(reply::json(&machines.report(&path.name).await?));
+                return Ok(response::json(&machines.report(&path.name).await?));
             }
             Some(Action::MachineAudit) => {
-                return Ok(reply::text_stream(machines.audit(&path.name).await?));
+                return Ok(response::text_stream(machines.audit(&path.name).await?));
             }
-            Some(Action::MachineConfig) if method == Method::GET => Order::ShowConfig,
-            Some(Action::MachineConfig) => Order::KeepConfig { digest: needed(context, "digest")? },
-            Some(Action::MachineDrops) => Order::ShowDrops,
-            Some(Action::MachineReset) => Order::Reset { what: needed(context, "what")? },
+            Some(Action::MachineConfig) if method == Method::GET => MachineCommand::ShowConfig,
+            Some(Action::MachineConfig) => {
+                MachineCommand::KeepConfig { digest: needed(context, "digest")? }
+            }
+            Some(Action::MachineDrops) => MachineCommand::ShowDrops,
+            Some(Action::MachineReset) => MachineCommand::Reset { what: needed(context, "what")? },
             _ => return self.machine_log(context, &path.name).await,
         };
         if context.query.get("dryRun").is_some() {
             return Err(Status::bad_request("only a new config has a dry run"));
         }
-        Ok(reply::json(&machines.order(&path.name, order).await?))
+        Ok(response::json(&machines.order(&path.name, order).await?))
     }
 
     async fn try_config(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &ResourcePath,
         incoming: Incoming,
     ) -> Result<Reply, Status> {
@@ -98,17 +100,17 @@ impl Server {
         for config in yaml_documents(text) {
             VersionGate::check_config(&self.pipeline.store().local(), &path.name, &config)?;
         }
-        let order = Order::TryConfig {
+        let order = MachineCommand::TryConfig {
             text: text.to_owned(),
             seconds: context.query.number("trialSeconds")?.unwrap_or(TRIAL_SECONDS),
             dry_run: context.query.get("dryRun").is_some(),
         };
-        Ok(reply::json(&self.reached_machines()?.order(&path.name, order).await?))
+        Ok(response::json(&self.reached_machines()?.order(&path.name, order).await?))
     }
 
     async fn container_images(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &ResourcePath,
         incoming: Incoming,
     ) -> Result<Reply, Status> {
@@ -124,17 +126,17 @@ impl Server {
         }
         let machines = self.reached_machines()?;
         let order = match *context.method {
-            Method::GET => Order::ShowImages,
-            Method::DELETE => Order::UnloadImage { name: needed(context, "name")? },
+            Method::GET => MachineCommand::ShowImages,
+            Method::DELETE => MachineCommand::UnloadImage { name: needed(context, "name")? },
             _ => {
                 let name = context.query.get("name").map(str::to_owned);
                 let archive = ImageArchive { bytes: length(context)?, name };
                 let load = |body| machines.load_images(&path.name, archive, body);
                 let images = self.upload(context, incoming, load).await?;
-                return Ok(reply::json(&json!({"images": images})));
+                return Ok(response::json(&json!({"images": images})));
             }
         };
-        Ok(reply::json(&machines.order(&path.name, order).await?))
+        Ok(response::json(&machines.order(&path.name, order).await?))
     }
 
     /// The way to the machines.
@@ -146,7 +148,7 @@ impl Server {
     /// What a machine has said, for somebody who may read it.
     pub(super) async fn machine_log(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         machine: &str,
     ) -> Result<Reply, Status> {
         let options = boot_log(context)?;
@@ -154,14 +156,14 @@ impl Server {
         let mut closing = self.closing.subscribe();
         let end = Box::pin(async move { closed(&mut closing).await });
         Ok(match options.follow {
-            true => reply::text_stream(lines.take_until(end)),
-            false => reply::text_stream(lines),
+            true => response::text_stream(lines.take_until(end)),
+            false => response::text_stream(lines),
         })
     }
 
     async fn take_image(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         machines: &dyn MachineStreams,
         path: &ResourcePath,
         request: Request<Incoming>,
@@ -172,13 +174,13 @@ impl Server {
         let image = OsImage { digest, signature: text("signature"), ..OsImage::default() };
         let take = |body| machines.take_image(&path.name, image, bytes, body);
         self.upload(context, request.into_body(), take).await?;
-        Ok(reply::json(&status::success(&path.resource.names, &path.name, "")))
+        Ok(response::json(&status::success(&path.resource.names, &path.name, "")))
     }
 
     /// Gives a body to `take`, which may refuse it at any time.
     pub(in crate::http) async fn upload<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         body: Incoming,
         take: impl FnOnce(ImageBody) -> F,
     ) -> Result<T, Status> {
@@ -225,17 +227,17 @@ async fn next_piece(upload: &mut Upload) -> Option<io::Result<Bytes>> {
     }
 }
 
-fn length(context: &Context<'_>) -> Result<u64, Status> {
+fn length(context: &RequestContext<'_>) -> Result<u64, Status> {
     let length = context.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     length.ok_or_else(|| Status::bad_request("the length of the image is missing (Content-Length)"))
 }
 
-fn needed(context: &Context<'_>, parameter: &str) -> Result<String, Status> {
+fn needed(context: &RequestContext<'_>, parameter: &str) -> Result<String, Status> {
     let missing = || Status::bad_request(format!("the parameter {parameter} is missing"));
     context.query.get(parameter).map(str::to_owned).ok_or_else(missing)
 }
 
-fn boot_log(context: &Context<'_>) -> Result<BootLog, Status> {
+fn boot_log(context: &RequestContext<'_>) -> Result<BootLog, Status> {
     let query = &context.query;
     let boot: i32 = query.number("boot")?.unwrap_or_default();
     if boot > 0 {

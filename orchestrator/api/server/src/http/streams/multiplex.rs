@@ -20,7 +20,7 @@ pub(super) const LINGER: Duration = Duration::from_secs(5 * 60);
 const PARTS_WAITING: usize = 2;
 
 /// A part of what the client sends on a stream.
-pub(super) enum Part {
+pub(super) enum StreamChunk {
     Data(Bytes),
     /// It sends no more.
     End,
@@ -28,24 +28,24 @@ pub(super) enum Part {
 
 /// The client gave the stream up, or is gone.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Gone;
+pub(super) struct StreamClosed;
 
 /// What the client sends on a stream.
-pub(super) struct Input(mpsc::Receiver<Part>);
+pub(super) struct Input(mpsc::Receiver<StreamChunk>);
 
 /// A stream's input, and where its parts go. Dropping the sender is giving the stream up.
-pub(super) fn input() -> (mpsc::Sender<Part>, Input) {
+pub(super) fn input() -> (mpsc::Sender<StreamChunk>, Input) {
     let (parts, input) = mpsc::channel(PARTS_WAITING);
     (parts, Input(input))
 }
 
 impl Input {
     /// The next part; `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Gone> {
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, StreamClosed> {
         match self.0.recv().await {
-            Some(Part::Data(part)) => Ok(Some(part)),
-            Some(Part::End) => Ok(None),
-            None => Err(Gone),
+            Some(StreamChunk::Data(part)) => Ok(Some(part)),
+            Some(StreamChunk::End) => Ok(None),
+            None => Err(StreamClosed),
         }
     }
 
@@ -83,8 +83,8 @@ pub(super) struct Output {
 }
 
 impl Output {
-    pub(super) async fn send(&self, bytes: &[u8]) -> Result<(), Gone> {
-        self.frames.send((self.frame)(self.stream, bytes, false)).await.map_err(|_| Gone)
+    pub(super) async fn send(&self, bytes: &[u8]) -> Result<(), StreamClosed> {
+        self.frames.send((self.frame)(self.stream, bytes, false)).await.map_err(|_| StreamClosed)
     }
 
     /// Says that there will be no more.

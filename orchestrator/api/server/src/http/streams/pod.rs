@@ -6,9 +6,9 @@ use podium_types::object;
 use podium_types::resource::Action;
 use serde_json::Value;
 
-use crate::http::reply::Reply;
+use crate::http::response::Reply;
 use crate::http::route::ResourcePath;
-use crate::http::{Context, Server};
+use crate::http::{RequestContext, Server};
 use crate::status::Status;
 
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
@@ -16,7 +16,7 @@ const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 impl Server {
     pub(in crate::http) async fn handle_stream(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &ResourcePath,
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {

@@ -1,10 +1,10 @@
 //! port-forward: connections to a pod's ports, over one connection of the client.
 //!
-//! kubectl speaks SPDY, since 1.31 inside a WebSocket, and opens a pair of streams for each connection ([`pairs`]). Libraries
+//! kubectl speaks SPDY, since 1.31 inside a WebSocket, and opens a pair of streams for each connection ([`spdy_streams`]). Libraries
 //! speak channels of a WebSocket: a pair for each port that the request names, which is one connection ([`channels`]).
 
 mod channels;
-mod pairs;
+mod spdy_streams;
 
 use std::sync::Arc;
 
@@ -13,13 +13,13 @@ use hyper::body::Incoming;
 use podium_types::object;
 use serde_json::Value;
 
-use crate::http::reply::Reply;
-use crate::http::{Context, Server};
+use crate::http::response::Reply;
+use crate::http::{RequestContext, Server};
 use crate::status::Status;
 use crate::streams::{Connection, PodStreams};
 
 use super::multiplex::{self, Input, Output};
-use super::websocket::Letters;
+use super::websocket::ChannelEncoding;
 use super::{spdy, websocket};
 
 const SPDY: &str = "portforward.k8s.io";
@@ -58,7 +58,7 @@ impl Target {
 impl Server {
     pub(super) fn forward(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         pod: &Value,
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
@@ -68,7 +68,7 @@ impl Server {
             let (reply, _, connection) = spdy::upgrade(request, &[SPDY])?;
             crate::panics::spawn(async move {
                 match connection.await {
-                    Ok(connection) => pairs::serve(connection, target).await,
+                    Ok(connection) => spdy_streams::serve(connection, target).await,
                     Err(error) => lost(error),
                 }
             });
@@ -80,9 +80,11 @@ impl Server {
         let ports = if is_spdy { Vec::new() } else { ports(context.query.all("ports"))? };
         crate::panics::spawn(async move {
             match socket.await {
-                Ok(socket) if is_spdy => pairs::serve(websocket::joined(socket), target).await,
+                Ok(socket) if is_spdy => {
+                    spdy_streams::serve(websocket::joined(socket), target).await
+                }
                 Ok(socket) => {
-                    channels::serve(socket, &ports, &target, Letters::of(protocol)).await;
+                    channels::serve(socket, &ports, &target, ChannelEncoding::of(protocol)).await;
                 }
                 Err(error) => lost(error),
             }

@@ -10,9 +10,9 @@
 //! its object, which others may write. Of a pod in its node's network that is the node's address, never its loopback.
 
 pub(in crate::http) mod exchange;
-mod links;
+pub(in crate::http) mod html_rewrite;
+mod link_rewrite;
 mod node;
-pub(in crate::http) mod page;
 mod tls;
 
 use std::net::IpAddr;
@@ -25,26 +25,26 @@ use serde_json::Value;
 
 use crate::authentication::User;
 use crate::authorization::Subject;
-use crate::http::reply::{self, Reply};
+use crate::host_traits::{IdSource as _, SystemIds};
+use crate::http::response::{self, Reply};
 use crate::http::route::ResourcePath;
-use crate::http::{Context, Server, receive};
-use crate::pipeline::{ListOptions, Served, Target};
-use crate::seams::{Ids as _, SystemIds};
+use crate::http::{RequestContext, Server, request_body};
+use crate::pipeline::{ListOptions, ServedObject, Target};
 use crate::service_endpoints;
 use crate::status::Status;
 
-use exchange::Way;
+use exchange::ProxyRoute;
 
 /// Whom a path names, and how they are spoken to: `name`, `name:port` or `scheme:name:port`.
 #[derive(Debug, PartialEq, Eq)]
-struct Called<'a> {
+struct ProxyTarget<'a> {
     tls: bool,
     name: &'a str,
     /// A number, or the name of a Service's port; empty if none is named.
     port: &'a str,
 }
 
-impl<'a> Called<'a> {
+impl<'a> ProxyTarget<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let parts: Vec<&str> = text.split(':').collect();
         let (scheme, name, port) = match parts.as_slice() {
@@ -59,15 +59,15 @@ impl<'a> Called<'a> {
 }
 
 /// A port of a pod.
-struct Door {
+struct PodPort {
     pod: Value,
     port: u16,
     tls: bool,
 }
 
 /// Where a request goes.
-enum Behind<'a> {
-    Pod(Door),
+enum ProxyBackend<'a> {
+    Pod(PodPort),
     /// The node of this name.
     Node(&'a str),
 }
@@ -75,7 +75,7 @@ enum Behind<'a> {
 impl Server {
     pub(in crate::http) async fn handle_proxy(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &ResourcePath,
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
@@ -83,19 +83,19 @@ impl Server {
             Ok(behind) => behind,
             Err(status) => {
                 let time = self.clients.limits.refused_body;
-                receive::discard(request.into_body(), context.user, time).await;
+                request_body::discard(request.into_body(), context.user, time).await;
                 return Err(status);
             }
         };
         let (front, rest) = path.split(context.path);
         match behind {
-            Behind::Node(name) => self.ask_node(context, name, rest, request).await,
-            Behind::Pod(_) if rest.is_empty() && is_visit(context) => {
+            ProxyBackend::Node(name) => self.ask_node(context, name, rest, request).await,
+            ProxyBackend::Pod(_) if rest.is_empty() && is_visit(context) => {
                 redirect(&front, request.uri().query())
             }
-            Behind::Pod(door) => {
+            ProxyBackend::Pod(door) => {
                 let client = request.extensions().get::<IpAddr>().copied();
-                let way = Way { front, rest, client, memory: context.memory };
+                let way = ProxyRoute { front, rest, client, memory: context.memory };
                 exchange::pass_on(&*self.streams, door, way, request).await
             }
         }
@@ -104,15 +104,15 @@ impl Server {
     /// Who is meant, for somebody who may ask them.
     async fn behind<'a>(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         path: &'a ResourcePath,
-    ) -> Result<Behind<'a>, Status> {
+    ) -> Result<ProxyBackend<'a>, Status> {
         let verb = verb(context.method).ok_or_else(Status::method_not_allowed_on_path)?;
         if !self.may_scrape(context, path, verb).await {
             // With scheme and port, as Kubernetes asks: a role can allow one port of one pod.
             self.pipeline.authorize_target(context.user, verb, &path.target()).await?;
         }
-        let called = Called::parse(&path.name).ok_or_else(|| {
+        let called = ProxyTarget::parse(&path.name).ok_or_else(|| {
             let kind = &path.resource.definition.names.singular;
             Status::bad_request(format!("invalid {kind} request {:?}", path.name))
         })?;
@@ -122,17 +122,22 @@ impl Server {
         match path.subresource.as_ref().map(|part| part.action) {
             Some(Action::NodeProxy) => {
                 node::check_port(&called)?;
-                Ok(Behind::Node(called.name))
+                Ok(ProxyBackend::Node(called.name))
             }
             Some(Action::ServiceProxy) => {
-                Ok(Behind::Pod(self.door_of_service(&object, &called).await?))
+                Ok(ProxyBackend::Pod(self.door_of_service(&object, &called).await?))
             }
-            _ => Ok(Behind::Pod(door_of_pod(object, &called)?)),
+            _ => Ok(ProxyBackend::Pod(door_of_pod(object, &called)?)),
         }
     }
 
     /// For a node's metrics `nodes/metrics` is enough, as with a kubelet: `nodes/proxy` reads the logs of all its pods, too.
-    async fn may_scrape(&self, context: &Context<'_>, path: &ResourcePath, verb: &str) -> bool {
+    async fn may_scrape(
+        &self,
+        context: &RequestContext<'_>,
+        path: &ResourcePath,
+        verb: &str,
+    ) -> bool {
         let is_node = path.subresource.as_ref().is_some_and(|it| it.action == Action::NodeProxy);
         let (resource, name) = (&*path.resource, path.name.as_str());
         let subject = Subject::Object { resource, subresource: "metrics", namespace: "", name };
@@ -142,7 +147,11 @@ impl Server {
     }
 
     /// A ready pod of a Service. Slices may say anything: only pods of the Service's namespace count, at the addresses that they have.
-    async fn door_of_service(&self, service: &Value, called: &Called<'_>) -> Result<Door, Status> {
+    async fn door_of_service(
+        &self,
+        service: &Value,
+        called: &ProxyTarget<'_>,
+    ) -> Result<PodPort, Status> {
         let (namespace, name) = (object::namespace(service), object::name(service));
         let port = service_endpoints::port_name(service, called.port)?;
         let options = ListOptions {
@@ -153,7 +162,7 @@ impl Server {
         let slices = self.pipeline.collection(&resources::ENDPOINT_SLICES, namespace)?;
         let proxy = User::system("service-proxy");
         let slices = self.pipeline.list(&proxy, &slices, &options).await?;
-        let slices: Vec<Value> = slices.items.iter().map(Served::value).collect();
+        let slices: Vec<Value> = slices.items.iter().map(ServedObject::value).collect();
         let mut ready = service_endpoints::ready(&slices, port, namespace);
         if let Some(first) = SystemIds.random().checked_rem(ready.len() as u128) {
             ready.rotate_left(first as usize);
@@ -164,7 +173,7 @@ impl Server {
             if let Ok(pod) = pod
                 && service_endpoints::has_address(&pod, endpoint.address)
             {
-                return Ok(Door { pod, port: endpoint.port, tls: called.tls });
+                return Ok(PodPort { pod, port: endpoint.port, tls: called.tls });
             }
         }
         Err(Status::service_unavailable(format!("no endpoints available for service {name:?}")))
@@ -186,7 +195,7 @@ fn verb(method: &Method) -> Option<&'static str> {
 }
 
 /// The port that is named, or else the first that the pod declares, or the usual one.
-fn door_of_pod(pod: Value, called: &Called<'_>) -> Result<Door, Status> {
+fn door_of_pod(pod: Value, called: &ProxyTarget<'_>) -> Result<PodPort, Status> {
     let declared = || {
         let containers = object::list_at(&pod, &["spec", "containers"]);
         let first = containers.iter().find_map(|it| object::list_at(it, &["ports"]).first());
@@ -203,18 +212,18 @@ fn door_of_pod(pod: Value, called: &Called<'_>) -> Result<Door, Status> {
         let name = object::name(&pod);
         return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
     }
-    Ok(Door { pod, port, tls: called.tls })
+    Ok(PodPort { pod, port, tls: called.tls })
 }
 
 /// Whether somebody is looking at pages. Without a slash behind the root its relative links would lead astray.
-fn is_visit(context: &Context<'_>) -> bool {
+fn is_visit(context: &RequestContext<'_>) -> bool {
     matches!(*context.method, Method::GET | Method::HEAD) && !exchange::upgrades(context.headers)
 }
 
 fn redirect(front: &str, query: Option<&str>) -> Result<Reply, Status> {
     let query = query.map(|query| format!("?{query}")).unwrap_or_default();
     let location = HeaderValue::from_str(&format!("{front}/{query}")).map_err(Status::internal)?;
-    let mut moved = reply::empty(301);
+    let mut moved = response::empty(301);
     moved.headers_mut().insert(http::header::LOCATION, location);
     Ok(moved)
 }
@@ -227,7 +236,7 @@ mod tests {
 
     #[test]
     fn names_have_schemes_and_ports() {
-        let called = |tls, name, port| Some(Called { tls, name, port });
+        let called = |tls, name, port| Some(ProxyTarget { tls, name, port });
         for (text, expected) in [
             ("a", called(false, "a", "")),
             ("a:80", called(false, "a", "80")),
@@ -240,7 +249,7 @@ mod tests {
             (":a:21", None),
             ("https:a:1:2", None),
         ] {
-            assert_eq!(Called::parse(text), expected, "{text}");
+            assert_eq!(ProxyTarget::parse(text), expected, "{text}");
         }
     }
 
@@ -248,7 +257,7 @@ mod tests {
     fn a_pod_is_asked_at_the_named_the_declared_or_the_usual_port() {
         let pod = |ports| json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{}, {"ports": ports}]}});
         let port = |pod, text| {
-            let door = door_of_pod(pod, &Called::parse(text).expect("a name"));
+            let door = door_of_pod(pod, &ProxyTarget::parse(text).expect("a name"));
             door.map(|door| (door.port, door.tls)).map_err(|status| status.code)
         };
         let declared = json!([{"containerPort": 8080}, {"containerPort": 9090}]);

@@ -27,7 +27,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 
-use crate::http::reply::{self, Reply};
+use crate::http::response::{self, Reply};
 use crate::status::Status;
 
 use super::websocket::has_word;
@@ -73,7 +73,7 @@ pub(in crate::http) fn upgrade(
             format!("none of the stream protocols {offered:?} is supported, only {ours:?}");
         return Err(Status::bad_request(message));
     };
-    let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
+    let mut reply = response::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
     let answers = reply.headers_mut();
     answers.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
     answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));

@@ -1,6 +1,6 @@
 //! From a request to a WebSocket (RFC 6455).
 
-mod letters;
+mod channel_encoding;
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::SplitSink;
@@ -18,9 +18,9 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 
-pub(super) use letters::Letters;
+pub(super) use channel_encoding::ChannelEncoding;
 
-use crate::http::reply::{self, Reply};
+use crate::http::response::{self, Reply};
 use crate::status::Status;
 
 use super::multiplex::{LINGER, PIECE_BYTES};
@@ -76,7 +76,7 @@ pub(in crate::http) fn upgrade<B>(
             format!("none of the WebSocket protocols {offered:?} is supported, only {ours:?}");
         return Err(Status::bad_request(message));
     };
-    let mut reply = reply::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
+    let mut reply = response::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
     let answers = reply.headers_mut();
     answers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -100,7 +100,7 @@ pub(in crate::http) fn upgrade<B>(
 }
 
 /// What a client says.
-pub(super) enum Heard {
+pub(super) enum ClientMessage {
     Bytes(Bytes),
     /// Nothing for whoever reads the bytes. Pings are answered by the library.
     Nothing,
@@ -108,7 +108,7 @@ pub(super) enum Heard {
     End,
 }
 
-impl From<Message> for Heard {
+impl From<Message> for ClientMessage {
     /// What is called a text is taken as its bytes: some clients send input of programs so.
     fn from(message: Message) -> Self {
         match message {
@@ -160,9 +160,11 @@ pub(in crate::http) fn joined(socket: Socket) -> DuplexStream {
         let take = async {
             while let Some(Ok(message)) = messages.next().await {
                 match message.into() {
-                    Heard::Bytes(bytes) if writer.write_all(&bytes).await.is_err() => return,
-                    Heard::End => return,
-                    Heard::Bytes(_) | Heard::Nothing => {}
+                    ClientMessage::Bytes(bytes) if writer.write_all(&bytes).await.is_err() => {
+                        return;
+                    }
+                    ClientMessage::End => return,
+                    ClientMessage::Bytes(_) | ClientMessage::Nothing => {}
                 }
             }
         };

@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_types::resource::Plain;
+use podium_types::resource::DefaultRules;
 use podium_types::schema::Schema;
 use podium_types::{GroupResource, Kind, kinds, object};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-use super::super::brief::{managers_of, noted};
-use super::{Author, Conflict, Definition, Managers, Saying, apply};
+use super::super::compact_managers::{managers_of, noted};
+use super::{ApplyRequest, Conflict, FieldManager, Managers, ResourceDefinition, apply};
 
-fn widget() -> Definition {
+fn widget() -> ResourceDefinition {
     let number = json!({"type": "integer"});
     let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": {
         "a": number, "b": number,
@@ -25,7 +25,7 @@ fn widget() -> Definition {
     }}}});
     let schema = Schema::custom("org.example.v1.Widget".to_owned(), schema);
     let kind = Kind::new("example.org", "v1", "Widget", schema);
-    Definition::of(GroupResource::new("example.org", "widgets"), kind, Plain)
+    ResourceDefinition::of(GroupResource::new("example.org", "widgets"), kind, DefaultRules)
 }
 
 fn with_spec(spec: Value) -> Value {
@@ -141,7 +141,7 @@ fn owned(managers: &Managers) -> BTreeMap<Owner, BTreeSet<String>> {
 }
 
 #[derive(Debug, Clone)]
-enum Deed {
+enum Operation {
     Apply { who: u8, said: Value, force: bool },
     Write { who: u8, object: Value },
 }
@@ -188,11 +188,11 @@ fn specs() -> impl Strategy<Value = Value> {
     )
 }
 
-fn deeds() -> impl Strategy<Value = Vec<Deed>> {
+fn deeds() -> impl Strategy<Value = Vec<Operation>> {
     let applied = (0..3_u8, specs(), any::<bool>());
     let deed = prop_oneof![
-        3 => applied.prop_map(|(who, spec, force)| Deed::Apply { who, said: with_spec(spec), force }),
-        1 => (0..3_u8, specs()).prop_map(|(who, spec)| Deed::Write { who, object: with_spec(spec) }),
+        3 => applied.prop_map(|(who, spec, force)| Operation::Apply { who, said: with_spec(spec), force }),
+        1 => (0..3_u8, specs()).prop_map(|(who, spec)| Operation::Write { who, object: with_spec(spec) }),
     ];
     prop::collection::vec(deed, 1..12)
 }
@@ -206,22 +206,22 @@ proptest! {
         for (second, deed) in deeds.iter().enumerate() {
             let time = format!("2026-11-21T10:00:{second:02}Z");
             match deed {
-                Deed::Write { who, object } => {
+                Operation::Write { who, object } => {
                     let name = format!("m{who}");
-                    managers.note(&kind, &Author { name: &name, part: "", time: &time }, &live, object);
+                    managers.note(&kind, &FieldManager { name: &name, part: "", time: &time }, &live, object);
                     live = object.clone();
                     model.write(&(name, false), &leaves(object));
                 }
-                Deed::Apply { who, said, force } => {
+                Operation::Apply { who, said, force } => {
                     let name = format!("m{who}");
-                    let saying = Saying { author: Author { name: &name, part: "", time: &time }, said, force: *force };
+                    let saying = ApplyRequest { author: FieldManager { name: &name, part: "", time: &time }, said, force: *force };
                     let done = apply(&definition, &live, &managers, &saying);
                     let expected = model.apply(&(name.clone(), true), &leaves(said), *force);
                     let fields = |conflicts: Vec<Conflict>| conflicts.into_iter().map(|it| it.field).collect();
                     prop_assert_eq!(done.as_ref().map(|_| ()).map_err(|it| fields(it.clone())), expected);
                     let Ok((object, owners)) = done else { continue };
-                    let later = Author { time: "2027-01-01T00:00:00Z", ..saying.author };
-                    let again = apply(&definition, &object, &owners, &Saying { author: later, ..saying });
+                    let later = FieldManager { time: "2027-01-01T00:00:00Z", ..saying.author };
+                    let again = apply(&definition, &object, &owners, &ApplyRequest { author: later, ..saying });
                     let (same, same_owners) = again.expect("what was applied can be applied again");
                     prop_assert_eq!(&same, &object);
                     prop_assert_eq!(same_owners.to_json("v1"), owners.to_json("v1"));
@@ -238,15 +238,19 @@ proptest! {
     }
 }
 
-fn said_by<'a>(name: &'a str, said: &'a Value) -> Saying<'a> {
-    Saying { author: Author { name, part: "", time: "2026-11-21T11:00:00Z" }, said, force: false }
+fn said_by<'a>(name: &'a str, said: &'a Value) -> ApplyRequest<'a> {
+    ApplyRequest {
+        author: FieldManager { name, part: "", time: "2026-11-21T11:00:00Z" },
+        said,
+        force: false,
+    }
 }
 
 fn config_map(data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": data})
 }
 
-fn config_maps() -> &'static Definition {
+fn config_maps() -> &'static ResourceDefinition {
     let found = kinds::served().iter().find(|it| it.kind.name == "ConfigMap");
     &found.expect("served").definition
 }

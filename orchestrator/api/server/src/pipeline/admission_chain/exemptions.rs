@@ -7,7 +7,7 @@
 use podium_types::kind::resources;
 use podium_types::{GroupResource, object};
 
-use super::{Operation, Review};
+use super::{AdmissionRequest, Operation};
 
 const NOTES: [GroupResource; 7] = [
     resources::NODES,
@@ -25,7 +25,7 @@ const MOVERS: [&str; 2] =
     ["system:controller:taint-eviction-controller", "system:controller:default-scheduler"];
 
 /// See the module.
-pub(crate) fn is_exempt(review: Review<'_>) -> bool {
+pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
     let resource = review.resource.stored_as();
     if resource.group == resources::VALIDATING_WEBHOOK_CONFIGURATIONS.group {
         return true;

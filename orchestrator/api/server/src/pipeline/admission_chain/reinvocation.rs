@@ -7,14 +7,14 @@ use serde_json::Value;
 
 /// See the module. Names are of whoever is asked, and no two have the same.
 #[derive(Debug, Default)]
-pub struct Rounds {
+pub struct Reinvocation {
     is_second: bool,
     has_changed: bool,
     /// The object as each left it who wants to be asked again.
     left: BTreeMap<String, Value>,
 }
 
-impl Rounds {
+impl Reinvocation {
     /// Whether somebody is to be asked now, if the request is for them.
     #[must_use]
     pub fn is_due(&self, name: &str, object: &Value) -> bool {

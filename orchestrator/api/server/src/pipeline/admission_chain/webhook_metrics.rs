@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use podium_telemetry::{Histogram, Page, Series};
+use podium_telemetry::{Exposition, Histogram, Series};
 
 use super::Operation;
 
@@ -17,13 +17,13 @@ pub(crate) enum WebhookResult {
 
 /// See the module.
 #[derive(Debug)]
-pub struct WebhookCalls {
+pub struct WebhookMetrics {
     times: Series<4, Histogram>,
     rejections: Series<4, u64>,
     passed_over: Series<2, u64>,
 }
 
-impl Default for WebhookCalls {
+impl Default for WebhookMetrics {
     fn default() -> Self {
         Self {
             times: Series::new(["name", "operation", "rejected", "type"]),
@@ -33,7 +33,7 @@ impl Default for WebhookCalls {
     }
 }
 
-impl WebhookCalls {
+impl WebhookMetrics {
     pub(crate) fn note(
         &self,
         name: &str,
@@ -61,7 +61,7 @@ impl WebhookCalls {
         self.times.change([name, operation, rejected, kind], |times| times.note(time, 1));
     }
 
-    pub(crate) fn write(&self, page: &mut Page) {
+    pub(crate) fn write(&self, page: &mut Exposition) {
         page.histogram(
             "apiserver_admission_webhook_admission_duration_seconds",
             "How long webhooks took.",

@@ -9,15 +9,15 @@ use super::*;
 
 const FAILED: &str = "failed calling webhook \"hook.example.com\"";
 
-async fn set(server: &Running, kind: &str, entry: Value) {
+async fn set(server: &TestServer, kind: &str, entry: Value) {
     server.done("PATCH", &format!("{kind}/c"), &json!({"webhooks": [entry]})).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_webhook_is_waited_for_as_long_as_its_configuration_says() {
     let hook = Webhook::start(|review: &Value| match review["request"]["name"].as_str() {
-        Some("patient") => Answer::Late(Duration::from_millis(1200), allow(review)),
-        _ => Answer::Held(allow(review)),
+        Some("patient") => WebhookReply::Late(Duration::from_millis(1200), allow(review)),
+        _ => WebhookReply::Held(allow(review)),
     });
     let (server, hook) = (server().await, hook.await);
     let cases = [("strict", 1, "Fail"), ("lenient", 1, "Ignore"), ("patient", 30, "Fail")];
@@ -46,7 +46,7 @@ async fn a_webhook_is_waited_for_as_long_as_its_configuration_says() {
 async fn writes_that_wait_for_a_webhook_hold_up_no_other_not_even_under_one_quota() {
     let hook = Webhook::start(|review: &Value| {
         let is_held = review["request"]["name"].as_str().is_some_and(|it| it.starts_with("held"));
-        if is_held { Answer::Held(allow(review)) } else { allow(review).into() }
+        if is_held { WebhookReply::Held(allow(review)) } else { allow(review).into() }
     });
     let (server, hook) = (server().await, hook.await);
     let quotas = "/api/v1/namespaces/default/resourcequotas";
@@ -78,15 +78,15 @@ async fn writes_that_wait_for_a_webhook_hold_up_no_other_not_even_under_one_quot
     server.stop().await;
 }
 
-fn lying(review: &Value) -> Answer {
+fn lying(review: &Value) -> WebhookReply {
     let mut answer = allow(review);
     match review["request"]["name"].as_str().unwrap_or_default() {
         "uid" => answer["response"]["uid"] = json!("another"),
         "kind" => answer["kind"] = json!("Status"),
         "empty" => answer["response"] = Value::Null,
-        "garbage" => return Answer::Raw(200, "<html>"),
-        "broken" => return Answer::Raw(500, "{}"),
-        "flood" => return Answer::Flood(100 << 20),
+        "garbage" => return WebhookReply::Raw(200, "<html>"),
+        "broken" => return WebhookReply::Raw(500, "{}"),
+        "flood" => return WebhookReply::Flood(100 << 20),
         "no-patch" => answer = patch(review, &json!({"op": "shred"})),
         "unfit" => answer = add(review, "/no/such/place", json!(1)),
         "mistyped" => answer = add(review, "/data", json!(1)),
@@ -148,10 +148,10 @@ async fn little_is_read_of_an_answer_of_a_hundred_megabytes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_webhook_that_cannot_be_called_refuses_all_that_is_for_it_and_no_more() {
-    let server = Running::start(Arc::new(callbacks::Here)).await;
+    let server = TestServer::start(Arc::new(webhook_client::LocalPods)).await;
     let hook = Webhook::start(allow).await;
     let mut entry = entry(&hook, &["configmaps"], json!({}));
-    entry["clientConfig"] = callbacks::serve(&server, &hook, "hook", &["of-hook"]).await;
+    entry["clientConfig"] = webhook_client::serve(&server, &hook, "hook", &["of-hook"]).await;
     server.register(VALIDATING, "c", entry.clone()).await;
     server.create(CONFIG_MAPS, &named("a")).await;
 

@@ -40,8 +40,8 @@ async fn webhooks_change_an_object_in_their_order_and_again_if_they_want() {
 async fn a_container_that_a_webhook_adds_gets_its_defaults_and_its_token() {
     let added = json!([{"name": "added", "image": "i", "unknown": 1}]);
     let hook = Webhook::start(move |it: &Value| add(it, "/spec/initContainers", added.clone()));
-    let (server, hook) = (Running::start(Arc::new(callbacks::Here)).await, hook.await);
-    let service = callbacks::serve(&server, &hook, "hook", &["of-hook"]).await;
+    let (server, hook) = (TestServer::start(Arc::new(webhook_client::LocalPods)).await, hook.await);
+    let service = webhook_client::serve(&server, &hook, "hook", &["of-hook"]).await;
     let mut entry = entry(&hook, &["pods"], json!({}));
     entry["clientConfig"] = service;
     server.register(MUTATING, "c", entry).await;
@@ -61,7 +61,7 @@ async fn a_webhook_changes_a_custom_object_within_its_schema_and_the_part_that_i
         patch(review, &json!([spec, {"op": "add", "path": "/status", "value": {"ready": true}}]))
     });
     let (server, hook) = (server().await, hook.await);
-    server.create(custom::DEFINITIONS, &custom::gadget()).await;
+    server.create(crds::DEFINITIONS, &crds::gadget()).await;
     server.register(MUTATING, "c", entry(&hook, &["gadgets/*"], json!({}))).await;
     let made = server.create(GADGETS, &json!({"metadata": {"name": "g"}})).await;
     assert_eq!(made["spec"], json!({"size": 1}));
@@ -126,7 +126,7 @@ async fn a_write_that_is_decided_again_asks_again() {
         let answer =
             add(review, "/data/seen", json!(review["request"]["oldObject"]["data"].to_string()));
         let is_slow = review["request"]["object"]["data"].get("slow").is_some();
-        if is_slow { Answer::Held(answer) } else { allow(review).into() }
+        if is_slow { WebhookReply::Held(answer) } else { allow(review).into() }
     });
     let (server, hook) = (server().await, hook.await);
     server.create(CONFIG_MAPS, &named("a")).await;
@@ -153,11 +153,11 @@ async fn a_webhook_changes_a_custom_object_in_its_own_version_whichever_is_store
     let (server, hook) = (server().await, hook.await);
     let versions = |stored| {
         let fields = json!({"size": {"type": "integer"}, "twice": {"type": "integer"}});
-        json!(["v1", "v2"].map(|name| custom::version(name, name == stored, &fields)))
+        json!(["v1", "v2"].map(|name| crds::version(name, name == stored, &fields)))
     };
-    let mut definition = custom::gadget();
+    let mut definition = crds::gadget();
     definition["spec"]["versions"] = versions("v1");
-    server.create(custom::DEFINITIONS, &definition).await;
+    server.create(crds::DEFINITIONS, &definition).await;
     let mut entry = entry(&hook, &["gadgets"], json!({}));
     entry["rules"][0]["apiVersions"] = json!(["v1"]);
     server.register(MUTATING, "c", entry).await;
@@ -165,7 +165,7 @@ async fn a_webhook_changes_a_custom_object_in_its_own_version_whichever_is_store
     let made = server.create("/apis/example.org/v1/namespaces/default/gadgets", &new).await;
     assert_eq!(made["spec"]["twice"], 2);
 
-    server.done("PATCH", custom::GADGET, &json!({"spec": {"versions": versions("v2")}})).await;
+    server.done("PATCH", crds::GADGET, &json!({"spec": {"versions": versions("v2")}})).await;
     let one = "/apis/example.org/v2/namespaces/default/gadgets/g";
     let changed = server.done("PATCH", one, &json!({"spec": {"size": 2}})).await;
     assert_eq!(

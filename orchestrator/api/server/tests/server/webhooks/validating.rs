@@ -45,7 +45,7 @@ async fn a_webhook_refuses_what_its_rules_and_selectors_choose() {
 async fn a_webhook_refuses_to_make_change_and_delete_custom_objects() {
     const GADGETS: &str = "/apis/example.org/v1beta1/namespaces/default/gadgets";
     let (server, hook) = (server().await, Webhook::start(deny).await);
-    server.create(custom::DEFINITIONS, &custom::gadget()).await;
+    server.create(crds::DEFINITIONS, &crds::gadget()).await;
     let gadget = server.create(GADGETS, &json!({"metadata": {"name": "g"}})).await;
     server.register(VALIDATING, "c", entry(&hook, &["gadgets"], json!({}))).await;
     let one = format!("{GADGETS}/g");
@@ -66,7 +66,7 @@ async fn a_webhook_refuses_to_make_change_and_delete_custom_objects() {
 async fn a_webhook_refuses_the_definition_of_a_kind() {
     let (server, hook) = (server().await, Webhook::start(deny).await);
     server.register(VALIDATING, "c", entry(&hook, &["customresourcedefinitions"], json!({}))).await;
-    server.refused("POST", custom::DEFINITIONS, &custom::gadget(), DENIED).await;
+    server.refused("POST", crds::DEFINITIONS, &crds::gadget(), DENIED).await;
     assert_eq!(server.get("/apis/example.org/v1beta1", &[]).await.0, 404);
     server.stop().await;
 }
@@ -183,7 +183,7 @@ async fn a_webhook_knows_who_asks_and_its_client_what_it_said() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn webhooks_that_only_refuse_are_asked_at_once() {
     let (server, hook) =
-        (server().await, Webhook::start(|it: &Value| Answer::Held(allow(it))).await);
+        (server().await, Webhook::start(|it: &Value| WebhookReply::Held(allow(it))).await);
     for name in ["a", "b", "c"] {
         server.register(VALIDATING, name, entry(&hook, &["configmaps"], json!({}))).await;
     }

@@ -4,23 +4,23 @@ use serde_json::Value;
 
 use super::validating_admission_policy::{Policy, of_cluster, said};
 use crate::GroupResource;
-use crate::resource::Definition;
-use crate::schema::{Mark, by};
+use crate::resource::ResourceDefinition;
+use crate::schema::{MergeMarker, by};
 use crate::validation::{Path, Report, items, text};
 
 /// `mutatingadmissionpolicies.admissionregistration.k8s.io`
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "mutatingadmissionpolicies");
 
-const MERGE: &[Mark] = &[("MutatingAdmissionPolicySpec", "matchConditions", by("name"))];
+const MERGE: &[MergeMarker] = &[("MutatingAdmissionPolicySpec", "matchConditions", by("name"))];
 /// And the field that each has its expression in.
 const PATCH_TYPES: [(&str, &str); 2] =
     [("ApplyConfiguration", "applyConfiguration"), ("JSONPatch", "jsonPatch")];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Policy { list: "mutations", column: "Mutations", validate_own };
-    let definition = of_cluster(Definition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
-    Definition { merge_marks: MERGE, ..definition }
+    let definition = of_cluster(ResourceDefinition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
+    ResourceDefinition { merge_marks: MERGE, ..definition }
 }
 
 fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {

@@ -6,15 +6,15 @@ use super::mutating_admission_policy::no_deletions;
 use super::validating_admission_policy::of_cluster;
 use super::validating_admission_policy_binding::Binding;
 use crate::GroupResource;
-use crate::resource::Definition;
+use crate::resource::ResourceDefinition;
 use crate::validation::{Path, Report};
 
 /// `mutatingadmissionpolicybindings.admissionregistration.k8s.io`
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "mutatingadmissionpolicybindings");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    of_cluster(Definition::new(
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    of_cluster(ResourceDefinition::new(
         RESOURCE,
         "MutatingAdmissionPolicyBinding",
         Binding { validate_own },

@@ -2,17 +2,17 @@
 
 use super::validating_webhook_configuration::Webhooks;
 use crate::GroupResource;
-use crate::resource::Definition;
-use crate::schema::{Mark, by};
+use crate::resource::ResourceDefinition;
+use crate::schema::{MergeMarker, by};
 
 /// `mutatingwebhookconfigurations.admissionregistration.k8s.io`
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "mutatingwebhookconfigurations");
 
 const KIND: &str = "MutatingWebhookConfiguration";
-const MERGE: &[Mark] =
+const MERGE: &[MergeMarker] =
     &[(KIND, "webhooks", by("name")), ("MutatingWebhook", "matchConditions", by("name"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     Webhooks { mutate: true }.definition(RESOURCE, KIND, MERGE)
 }

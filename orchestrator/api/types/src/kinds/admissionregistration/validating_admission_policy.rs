@@ -9,8 +9,8 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::matching;
-use crate::resource::{Definition, Rules, Scope, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, UNSET, integer, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, defaults, names};
@@ -21,7 +21,7 @@ pub const RESOURCE: GroupResource =
 
 /// The lists of rules of a `MatchResources`.
 pub(super) const RULES: [&str; 2] = ["resourceRules", "excludeResourceRules"];
-const MERGE: &[Mark] = &[
+const MERGE: &[MergeMarker] = &[
     ("ValidatingAdmissionPolicySpec", "matchConditions", by("name")),
     ("ValidatingAdmissionPolicySpec", "variables", by("name")),
 ];
@@ -29,19 +29,19 @@ const REASONS: [&str; 4] = ["Forbidden", "Invalid", "RequestEntityTooLarge", "Un
 /// As in Kubernetes.
 const MOST_ANNOTATIONS: usize = 20;
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Policy { list: "validations", column: "Validations", validate_own };
-    Definition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         merge_marks: MERGE,
-        ..of_cluster(Definition::new(RESOURCE, "ValidatingAdmissionPolicy", rules))
+        ..of_cluster(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicy", rules))
     }
 }
 
 /// What policies and bindings are alike in.
-pub(super) fn of_cluster(mut definition: Definition) -> Definition {
+pub(super) fn of_cluster(mut definition: ResourceDefinition) -> ResourceDefinition {
     definition.names.categories = vec!["api-extensions".into()];
-    Definition { scope: Scope::Cluster, counts_generations: true, ..definition }
+    ResourceDefinition { scope: Scope::Cluster, counts_generations: true, ..definition }
 }
 
 /// The rules of both kinds of policies.

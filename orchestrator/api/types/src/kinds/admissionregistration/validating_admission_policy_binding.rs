@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::matching;
 use super::validating_admission_policy::{RULES, of_cluster};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
 use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report, items, text};
@@ -15,9 +15,9 @@ use crate::{GroupResource, LabelSelector, names};
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "validatingadmissionpolicybindings");
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Binding { validate_own: actions };
-    of_cluster(Definition::new(RESOURCE, "ValidatingAdmissionPolicyBinding", rules))
+    of_cluster(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicyBinding", rules))
 }
 
 /// The rules of both kinds of bindings.

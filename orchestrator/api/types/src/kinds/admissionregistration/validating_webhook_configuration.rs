@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::matching;
-use crate::resource::{Definition, Rules, Scope};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, integer, name, since_creation};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, defaults, names, object};
@@ -20,10 +20,10 @@ pub const RESOURCE: GroupResource =
 pub const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
 const KIND: &str = "ValidatingWebhookConfiguration";
-const MERGE: &[Mark] =
+const MERGE: &[MergeMarker] =
     &[(KIND, "webhooks", by("name")), ("ValidatingWebhook", "matchConditions", by("name"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     Webhooks { mutate: false }.definition(RESOURCE, KIND, MERGE)
 }
 
@@ -37,11 +37,11 @@ impl Webhooks {
         self,
         resource: GroupResource,
         kind: &'static str,
-        merge_marks: &'static [Mark],
-    ) -> Definition {
-        let mut definition = Definition::new(resource, kind, self);
+        merge_marks: &'static [MergeMarker],
+    ) -> ResourceDefinition {
+        let mut definition = ResourceDefinition::new(resource, kind, self);
         definition.names.categories = vec!["api-extensions".into()];
-        Definition { scope: Scope::Cluster, counts_generations: true, merge_marks, ..definition }
+        ResourceDefinition { scope: Scope::Cluster, counts_generations: true, merge_marks, ..definition }
     }
 }
 

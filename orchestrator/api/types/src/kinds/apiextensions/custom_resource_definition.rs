@@ -1,4 +1,4 @@
-//! CustomResourceDefinition: a kind that somebody adds to the API. What is made of one is in [`crate::custom`].
+//! CustomResourceDefinition: a kind that somebody adds to the API. What is made of one is in [`crate::crd`].
 //!
 //! `status.storedVersions` names every version that objects were ever written in. It grows by itself, and shrinks when somebody who has
 //! rewritten all objects says so.
@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::{child_mut, list_at, map_of};
-use crate::resource::{Definition, Deletion, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Deletion, Rules, Scope, Subresource};
 use crate::table::{self, Column, NAME};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, defaults};
@@ -20,14 +20,14 @@ use crate::{GroupResource, defaults};
 pub const RESOURCE: GroupResource =
     GroupResource::new("apiextensions.k8s.io", "customresourcedefinitions");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    let mut definition = Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    let mut definition = ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         deletion: Deletion::Definition,
         unconditional_update: false,
         counts_generations: true,
-        ..Definition::new(RESOURCE, "CustomResourceDefinition", CustomResourceDefinition)
+        ..ResourceDefinition::new(RESOURCE, "CustomResourceDefinition", CustomResourceDefinition)
     };
     definition.names.categories = vec!["api-extensions".into()];
     definition.short(&["crd", "crds"])

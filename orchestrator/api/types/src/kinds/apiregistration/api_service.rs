@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::defaults::absent;
 use crate::object::{self, at, bool_at, list_at, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, ObjectKey, kinds, names};
@@ -22,14 +22,14 @@ pub const LOCAL: (&str, &str) = ("Local", "Local APIServices are always availabl
 /// The one built-in group that another server may take over: elsewhere it is an add-on, and their manifests register it.
 pub const REPLACEABLE: &str = "metrics.k8s.io";
 
-const MERGE: &[Mark] = &[("APIServiceStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("APIServiceStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    let mut definition = Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    let mut definition = ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "APIService", ApiService)
+        ..ResourceDefinition::new(RESOURCE, "APIService", ApiService)
     };
     definition.names.categories = vec!["api-extensions".into()];
     definition

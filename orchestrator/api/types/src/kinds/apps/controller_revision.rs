@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::object;
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, NONE, name, number, since_creation, string};
 use crate::validation::{Path, Report};
 
@@ -15,8 +15,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("apps", "controllerrevisi
 /// The label by which a pod says which revision it is of.
 pub const REVISION: &str = "controller-revision-hash";
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::new(RESOURCE, "ControllerRevision", ControllerRevision)
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::new(RESOURCE, "ControllerRevision", ControllerRevision)
 }
 
 struct ControllerRevision;

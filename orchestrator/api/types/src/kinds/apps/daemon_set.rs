@@ -7,9 +7,9 @@ use super::controller_revision::REVISION;
 use crate::defaults::{absent, text as text_or};
 use crate::kinds::core::pod;
 use crate::object::{at, child_mut, map_of};
-use crate::resource::{Definition, Rules, Subresource};
-use crate::schema::{Mark, by};
-use crate::switches::{self, ROLL_ON_CHANGE};
+use crate::resource::{ResourceDefinition, Rules, Subresource};
+use crate::schema::{MergeMarker, by};
+use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::table::{AGE, Column, NAME, integer, name, number, pairs, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, workload};
@@ -20,7 +20,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("apps", "daemonsets");
 /// The taint that keeps all other pods off a new node until those of DaemonSets serve there.
 pub const STARTING: &str = "podium.dev/daemons-starting";
 
-const MERGE: &[Mark] = &[("DaemonSetStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("DaemonSetStatus", "conditions", by("type"))];
 
 /// Heading, field of the status, and what it counts.
 const COUNTS: [(&str, &str, &str); 5] = [
@@ -31,12 +31,12 @@ const COUNTS: [(&str, &str, &str); 5] = [
     ("Available", "numberAvailable", "On how many it has been ready for long enough."),
 ];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "DaemonSet", DaemonSet).short(&["ds"]).in_all()
+        ..ResourceDefinition::new(RESOURCE, "DaemonSet", DaemonSet).short(&["ds"]).in_all()
     }
 }
 
@@ -66,7 +66,7 @@ impl Rules for DaemonSet {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
-        switches::validate(report, object, &[ROLL_ON_CHANGE]);
+        feature_annotations::validate(report, object, &[ROLL_ON_CHANGE]);
         workload::validate(report, "daemonset", spec);
         workload::reserved_labels(report, spec, &[REVISION]);
         report.not_negative(&path.child("revisionHistoryLimit"), &spec["revisionHistoryLimit"]);

@@ -7,9 +7,9 @@ use crate::GroupResource;
 use crate::defaults::{absent, text as text_or};
 use crate::kinds::core::pod;
 use crate::object::{at, child_mut, i64_at, map_of};
-use crate::resource::{Definition, Rules};
-use crate::schema::{Mark, by, retain};
-use crate::switches::{self, REBALANCE, ROLL_BACK, ROLL_ON_CHANGE};
+use crate::resource::{ResourceDefinition, Rules};
+use crate::schema::{MergeMarker, by, retain};
+use crate::feature_annotations::{self, REBALANCE, ROLL_BACK, ROLL_ON_CHANGE};
 use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::workload;
@@ -17,15 +17,15 @@ use crate::workload;
 /// `deployments.apps`
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "deployments");
 
-const MERGE: &[Mark] =
+const MERGE: &[MergeMarker] =
     &[("DeploymentSpec", "strategy", retain()), ("DeploymentStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: workload::subresources(),
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "Deployment", Deployment).short(&["deploy"]).in_all()
+        ..ResourceDefinition::new(RESOURCE, "Deployment", Deployment).short(&["deploy"]).in_all()
     }
 }
 
@@ -60,7 +60,7 @@ impl Rules for Deployment {
         let root = Path::Root;
         let path = root.child("spec");
         let spec = at(object, &["spec"]);
-        switches::validate(report, object, &[ROLL_ON_CHANGE, ROLL_BACK, REBALANCE]);
+        feature_annotations::validate(report, object, &[ROLL_ON_CHANGE, ROLL_BACK, REBALANCE]);
         workload::validate(report, "deployment", spec);
         strategy(report, &path.child("strategy"), &spec["strategy"]);
         report.not_negative(&path.child("revisionHistoryLimit"), &spec["revisionHistoryLimit"]);

@@ -7,8 +7,8 @@ use crate::GroupResource;
 use crate::defaults::absent;
 use crate::kinds::core::pod;
 use crate::object::{child_mut, map_of};
-use crate::resource::{Definition, Rules};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, integer, name, number, since_creation};
 use crate::validation::Report;
 use crate::workload;
@@ -16,14 +16,14 @@ use crate::workload;
 /// `replicasets.apps`
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "replicasets");
 
-const MERGE: &[Mark] = &[("ReplicaSetStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("ReplicaSetStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: workload::subresources(),
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "ReplicaSet", ReplicaSet).short(&["rs"]).in_all()
+        ..ResourceDefinition::new(RESOURCE, "ReplicaSet", ReplicaSet).short(&["rs"]).in_all()
     }
 }
 

@@ -7,9 +7,9 @@ use super::controller_revision::REVISION;
 use crate::defaults::{absent, each, text as text_or};
 use crate::kinds::core::{persistent_volume_claim as claim, pod};
 use crate::object::{self, at, child_mut, map_of};
-use crate::resource::{Definition, Rules};
-use crate::schema::{Mark, by};
-use crate::switches::{self, ROLL_ON_CHANGE};
+use crate::resource::{ResourceDefinition, Rules};
+use crate::schema::{MergeMarker, by};
+use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
 use crate::validation::{Path, Report, items, metadata, text};
 use crate::{GroupResource, names, workload};
@@ -22,17 +22,17 @@ pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 /// The label that has its ordinal.
 pub const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
-const MERGE: &[Mark] = &[("StatefulSetStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("StatefulSetStatus", "conditions", by("type"))];
 const RETENTION: &str = "persistentVolumeClaimRetentionPolicy";
 const CLAIMS: &str = "volumeClaimTemplates";
 const OCCASIONS: [&str; 2] = ["whenDeleted", "whenScaled"];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: workload::subresources(),
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "StatefulSet", StatefulSet).short(&["sts"]).in_all()
+        ..ResourceDefinition::new(RESOURCE, "StatefulSet", StatefulSet).short(&["sts"]).in_all()
     }
 }
 
@@ -76,7 +76,7 @@ impl Rules for StatefulSet {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
-        switches::validate(report, object, &[ROLL_ON_CHANGE]);
+        feature_annotations::validate(report, object, &[ROLL_ON_CHANGE]);
         workload::validate(report, "statefulset", &with_claims(spec));
         workload::reserved_labels(report, spec, &[REVISION, POD_NAME, POD_INDEX]);
         let policy = &spec["podManagementPolicy"];

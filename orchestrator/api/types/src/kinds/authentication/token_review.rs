@@ -1,11 +1,11 @@
 //! TokenReview: whose token is this? Asked by servers that somebody has shown one.
 
 use crate::GroupResource;
-use crate::resource::{Definition, Question};
+use crate::resource::{ResourceDefinition, ReviewKind};
 
 /// `tokenreviews.authentication.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("authentication.k8s.io", "tokenreviews");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::question(RESOURCE, "TokenReview", Question::Token)
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::question(RESOURCE, "TokenReview", ReviewKind::Token)
 }

@@ -1,15 +1,15 @@
 //! LocalSubjectAccessReview: may somebody do this in my namespace? For those who may not ask about all of the cluster.
 
 use crate::GroupResource;
-use crate::resource::{Definition, Question, Scope};
+use crate::resource::{ResourceDefinition, ReviewKind, Scope};
 
 /// `localsubjectaccessreviews.authorization.k8s.io`
 pub const RESOURCE: GroupResource =
     GroupResource::new("authorization.k8s.io", "localsubjectaccessreviews");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Namespaced,
-        ..Definition::question(RESOURCE, "LocalSubjectAccessReview", Question::AccessOf)
+        ..ResourceDefinition::question(RESOURCE, "LocalSubjectAccessReview", ReviewKind::AccessOf)
     }
 }

@@ -1,12 +1,12 @@
 //! SelfSubjectAccessReview: may I do this? (`kubectl auth can-i`)
 
 use crate::GroupResource;
-use crate::resource::{Definition, Question};
+use crate::resource::{ResourceDefinition, ReviewKind};
 
 /// `selfsubjectaccessreviews.authorization.k8s.io`
 pub const RESOURCE: GroupResource =
     GroupResource::new("authorization.k8s.io", "selfsubjectaccessreviews");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::question(RESOURCE, "SelfSubjectAccessReview", Question::Access)
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::question(RESOURCE, "SelfSubjectAccessReview", ReviewKind::Access)
 }

@@ -1,12 +1,12 @@
 //! SelfSubjectRulesReview: what may I do in this namespace? (`kubectl auth can-i --list`)
 
 use crate::GroupResource;
-use crate::resource::{Definition, Question};
+use crate::resource::{ResourceDefinition, ReviewKind};
 
 /// `selfsubjectrulesreviews.authorization.k8s.io`
 pub const RESOURCE: GroupResource =
     GroupResource::new("authorization.k8s.io", "selfsubjectrulesreviews");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::question(RESOURCE, "SelfSubjectRulesReview", Question::Rules)
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::question(RESOURCE, "SelfSubjectRulesReview", ReviewKind::Rules)
 }

@@ -1,12 +1,12 @@
 //! SubjectAccessReview: may somebody do this? What servers ask that leave the decision to the API.
 
 use crate::GroupResource;
-use crate::resource::{Definition, Question};
+use crate::resource::{ResourceDefinition, ReviewKind};
 
 /// `subjectaccessreviews.authorization.k8s.io`
 pub const RESOURCE: GroupResource =
     GroupResource::new("authorization.k8s.io", "subjectaccessreviews");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::question(RESOURCE, "SubjectAccessReview", Question::AccessOf)
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::question(RESOURCE, "SubjectAccessReview", ReviewKind::AccessOf)
 }

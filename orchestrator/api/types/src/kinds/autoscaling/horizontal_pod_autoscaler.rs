@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::defaults::absent;
 use crate::object::{child_mut, list_at, map_of};
-use crate::resource::{Conversion, Definition, Form, Rules, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{Conversion, ResourceDefinition, ServedVersion, Rules, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, UNKNOWN, integer, name, number, or_none};
 use crate::table::{since_creation, string};
 use crate::validation::{Report, text};
@@ -20,18 +20,18 @@ use crate::{GroupResource, Kind};
 /// `horizontalpodautoscalers.autoscaling`
 pub const RESOURCE: GroupResource = GroupResource::new("autoscaling", "horizontalpodautoscalers");
 
-const MERGE: &[Mark] = &[("HorizontalPodAutoscalerStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("HorizontalPodAutoscalerStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let kind = |version| Kind::built_in("autoscaling", version, "HorizontalPodAutoscaler");
-    let mut definition = Definition {
+    let mut definition = ResourceDefinition {
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::of(RESOURCE, kind("v2"), Autoscaler).short(&["hpa"]).in_all()
+        ..ResourceDefinition::of(RESOURCE, kind("v2"), Autoscaler).short(&["hpa"]).in_all()
     };
     let conversion = Some(Conversion { from_storage: v1::from_v2, to_storage: v1::to_v2 });
-    definition.forms.push(Form { kind: Arc::new(kind("v1")), conversion, fields: Vec::new() });
+    definition.forms.push(ServedVersion { kind: Arc::new(kind("v1")), conversion, fields: Vec::new() });
     definition
 }
 

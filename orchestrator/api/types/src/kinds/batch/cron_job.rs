@@ -9,7 +9,7 @@ use super::job::{self, Job};
 use crate::defaults::{absent, text as text_or};
 use crate::kinds::core::pod;
 use crate::object::{at, bool_at, child_mut, list_at, map_of};
-use crate::resource::{Definition, Rules, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::table::{self, AGE, Column, NAME, NONE, integer, since, since_creation, string};
 use crate::time::time_of;
 use crate::validation::{Path, Report, metadata, text};
@@ -23,11 +23,11 @@ pub const RESOURCE: GroupResource = GroupResource::new("batch", "cronjobs");
 /// Its Jobs have eleven characters more, and their names are values of labels.
 const LONGEST_NAME: usize = 52;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         counts_generations: true,
-        ..Definition::new(RESOURCE, "CronJob", CronJob).short(&["cj"]).in_all()
+        ..ResourceDefinition::new(RESOURCE, "CronJob", CronJob).short(&["cj"]).in_all()
     }
 }
 

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use crate::defaults::{absent, each, text as text_or};
 use crate::kinds::core::pod;
 use crate::object::{self, at, bool_at, child_mut, i64_at, map_of};
-use crate::resource::{Definition, Deletion, Rules, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Deletion, Rules, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, condition, name, number, since, since_creation, string};
 use crate::time::time_of;
@@ -25,20 +25,20 @@ pub const RESOURCE: GroupResource = GroupResource::new("batch", "jobs");
 
 /// The label by which a Job selects its pods, unless its user chooses.
 const UID: &str = "batch.kubernetes.io/controller-uid";
-const MERGE: &[Mark] = &[
+const MERGE: &[MergeMarker] = &[
     ("JobStatus", "conditions", by("type")),
     ("JobSchedulingConfiguration", "resourceClaims", by("name")),
 ];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let succeeded = |job: &Value, _: &str| number(job, &["status", "succeeded"]).to_string();
     let fields = vec![Field::read_by("status.successful", succeeded)];
-    Definition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         deletion: Deletion::Orphaning,
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "Job", Job).in_all().selectable(fields)
+        ..ResourceDefinition::new(RESOURCE, "Job", Job).in_all().selectable(fields)
     }
 }
 

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::names::path_segment;
 use crate::object::{at, child_mut, i64_at, list_at, map_of, metadata_mut, str_at};
-use crate::resource::{Action, Definition, Rules, Scope, Subresource, Verb};
+use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, Verb};
 use crate::selector::Field;
 use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, NONE, age, condition, name, since_creation, string, text};
@@ -64,13 +64,13 @@ const USAGES: [&str; 23] = [
     "timestamping",
 ];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let approval =
         Subresource { name: APPROVAL, kind: None, verbs: Verb::PART, action: Action::Part };
-    Definition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![approval, Subresource::status()],
-        ..Definition::new(RESOURCE, "CertificateSigningRequest", CertificateSigningRequest)
+        ..ResourceDefinition::new(RESOURCE, "CertificateSigningRequest", CertificateSigningRequest)
             .short(&["csr"])
             .selectable(vec![Field::path("spec.signerName")])
     }

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::pem;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::selector::Field;
 use crate::table::{self, Column, NAME, NONE, string};
 use crate::validation::{Path, Report, signer, text};
@@ -28,10 +28,10 @@ pub fn prefix(signer: &str) -> String {
     format!("{}:", signer.replace('/', ":"))
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
-        ..Definition::new(RESOURCE, "ClusterTrustBundle", ClusterTrustBundle)
+        ..ResourceDefinition::new(RESOURCE, "ClusterTrustBundle", ClusterTrustBundle)
             .selectable(vec![Field::path("spec.signerName")])
     }
 }

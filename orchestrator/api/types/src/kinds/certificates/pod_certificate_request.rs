@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use super::certificate_signing_request::{DENIED, FAILED};
 use crate::object::{child_mut, list_at, map_of};
-use crate::resource::{Definition, Rules, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::table::{self, Column, NAME, condition, pairs, string};
 use crate::time::time_of;
@@ -42,14 +42,14 @@ const REQUEST_BYTES: usize = 10 * 1024;
 const CHAIN_BYTES: usize = 100 * 1024;
 const ANNOTATIONS_BYTES: usize = 256 * 1024;
 
-const MERGE: &[Mark] = &[("PodCertificateRequestStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("PodCertificateRequestStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let fields = ["spec.signerName", "spec.podName", "spec.nodeName"].map(Field::path);
-    Definition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "PodCertificateRequest", PodCertificateRequest)
+        ..ResourceDefinition::new(RESOURCE, "PodCertificateRequest", PodCertificateRequest)
             .selectable(fields.to_vec())
     }
 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::object::{at, i64_at};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report};
 
@@ -17,8 +17,8 @@ pub const LEADER: &str = "podium-leader";
 /// Its annotation while the leader has more to do than it can: how far it is behind, for people.
 pub const BEHIND: &str = "podium.dev/behind";
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition { unconditional_update: false, ..Definition::new(RESOURCE, "Lease", Lease) }
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition { unconditional_update: false, ..ResourceDefinition::new(RESOURCE, "Lease", Lease) }
 }
 
 struct Lease;

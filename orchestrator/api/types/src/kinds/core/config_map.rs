@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::names;
 use crate::object::{at, bool_at};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, count, name, since_creation, string};
 use crate::validation::{Path, Report, entries};
 
@@ -16,8 +16,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "configmaps");
 /// What fits into one object of the store.
 pub(super) const CONTENT_BYTES: usize = 1024 * 1024;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::new(RESOURCE, "ConfigMap", ConfigMap).short(&["cm"])
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::new(RESOURCE, "ConfigMap", ConfigMap).short(&["cm"])
 }
 
 struct ConfigMap;

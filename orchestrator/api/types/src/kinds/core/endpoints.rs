@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::defaults::{each, text as text_or};
 use crate::object::{i64_at, list_at, map_of};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -19,8 +19,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "endpoints");
 /// More than this many addresses are counted, not shown.
 const SHOWN: usize = 3;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::new(RESOURCE, "Endpoints", Endpoints).short(&["ep"])
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::new(RESOURCE, "Endpoints", Endpoints).short(&["ep"])
 }
 
 struct Endpoints;

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use crate::kind::Kind;
 use crate::object::{i64_at, namespace as namespace_of, str_at};
-use crate::resource::{Conversion, Definition, Form, Rules};
+use crate::resource::{Conversion, ResourceDefinition, ServedVersion, Rules};
 use crate::selector::Field;
 use crate::table::{Column, NAME, name, since, string, text as text_cell};
 use crate::validation::{Path, Report, text};
@@ -22,17 +22,17 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "events");
 const ABOUT: [&str; 7] =
     ["kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath"];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let about = |field: &str| {
         ABOUT.map(|part| Field::path(format!("{field}.{part}"))).into_iter().collect::<Vec<_>>()
     };
     let mut core = about("involvedObject");
     core.extend(["reason", "reportingComponent", "type"].map(Field::path));
     core.push(Field::read_by("source", source_of));
-    let mut definition = Definition::new(RESOURCE, "Event", Event).short(&["ev"]).selectable(core);
+    let mut definition = ResourceDefinition::new(RESOURCE, "Event", Event).short(&["ev"]).selectable(core);
     let mut fields = about("regarding");
     fields.extend(["reason", "reportingController", "type"].map(Field::path));
-    definition.forms.push(Form {
+    definition.forms.push(ServedVersion {
         kind: Arc::new(Kind::built_in("events.k8s.io", "v1", "Event")),
         conversion: Some(Conversion { from_storage: from_core, to_storage: to_core }),
         fields,

@@ -8,8 +8,8 @@ use crate::defaults::each;
 use crate::names;
 use crate::object::{child_mut, list_at, map_of, str_at};
 use crate::quantity::Quantity;
-use crate::requirements::{Amounts, amounts};
-use crate::resource::{Definition, Rules};
+use crate::requirements::{ResourceAmounts, amounts};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, name};
 use crate::validation::{Path, Report, text};
 
@@ -20,8 +20,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "limitranges");
 const ORDER: [(&str, &str); 4] =
     [("min", "min"), ("defaultRequest", "default request"), ("default", "default"), ("max", "max")];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::new(RESOURCE, "LimitRange", LimitRange).short(&["limits"])
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::new(RESOURCE, "LimitRange", LimitRange).short(&["limits"])
 }
 
 struct LimitRange;
@@ -74,7 +74,7 @@ fn fill(limit: &mut Map<String, Value>, field: &str, from: &str) {
 
 fn one(report: &mut Report, path: &Path<'_>, of: &str, limit: &Value) {
     report.reasons(&path.child("type"), of, names::qualified_name(of));
-    let known: Vec<(&str, &str, Amounts)> =
+    let known: Vec<(&str, &str, ResourceAmounts)> =
         ORDER.iter().map(|(field, words)| (*field, *words, amounts(&limit[*field]))).collect();
     if of == "Pod" {
         for field in ["default", "defaultRequest"] {

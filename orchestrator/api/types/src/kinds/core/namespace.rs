@@ -10,8 +10,8 @@ use crate::GroupResource;
 use crate::defaults::text as text_or;
 use crate::names;
 use crate::object::{self, at, child_mut, map_of};
-use crate::resource::{Action, Definition, Deletion, Rules, Scope, Subresource, Verb};
-use crate::schema::{Mark, by};
+use crate::resource::{Action, ResourceDefinition, Deletion, Rules, Scope, Subresource, Verb};
+use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
@@ -35,18 +35,18 @@ pub fn parse_eviction_delay(seconds: &str) -> Option<Duration> {
 /// Namespaces go one by one.
 const VERBS: &[Verb] =
     &[Verb::Create, Verb::Delete, Verb::Get, Verb::List, Verb::Patch, Verb::Update, Verb::Watch];
-const MERGE: &[Mark] = &[("NamespaceStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("NamespaceStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let finalize =
         Subresource { name: "finalize", kind: None, verbs: &[Verb::Update], action: Action::Part };
-    Definition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         verbs: VERBS,
         subresources: vec![finalize, Subresource::status()],
         deletion: Deletion::Namespace,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "Namespace", Namespace)
+        ..ResourceDefinition::new(RESOURCE, "Namespace", Namespace)
             .short(&["ns"])
             .selectable(vec![Field::path("status.phase")])
     }

@@ -7,8 +7,8 @@ use crate::GroupResource;
 use crate::defaults::absent;
 use crate::names;
 use crate::object::{self, at, bool_at, child_mut, list_at, map_of, str_at};
-use crate::resource::{Action, Definition, Rules, Scope, Subresource};
-use crate::schema::{Mark, SET, by};
+use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource};
+use crate::schema::{MergeMarker, SET, by};
 use crate::selector::Field;
 use crate::table::{
     AGE, Column, NAME, UNKNOWN, condition, name, or_none, since_creation, string, text as text_cell,
@@ -23,18 +23,18 @@ pub const BEHIND_NAT: &str = "podium.dev/behind-nat";
 
 const EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "PreferNoSchedule"];
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
-const MERGE: &[Mark] = &[
+const MERGE: &[MergeMarker] = &[
     ("NodeSpec", "podCIDRs", SET),
     ("NodeStatus", "addresses", by("type")),
     ("NodeStatus", "conditions", by("type")),
 ];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::proxy(Action::NodeProxy), Subresource::status()],
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "Node", Node)
+        ..ResourceDefinition::new(RESOURCE, "Node", Node)
             .short(&["no"])
             .selectable(vec![Field::flag("spec.unschedulable")])
     }

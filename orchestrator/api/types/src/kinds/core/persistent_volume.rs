@@ -8,7 +8,7 @@ use super::pod::{validate_host_path, validate_node_selector};
 use crate::defaults::{absent, text as text_or};
 use crate::kinds::storage::csi_driver::name_reasons as driver_name;
 use crate::object::{self, child_mut, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::storage::{self, VOLUME_PROTECTION};
 use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
 use crate::validation::{Path, Report, entries, items, text};
@@ -41,12 +41,12 @@ const SECRETS: [&str; 5] = [
     "nodeStageSecretRef",
 ];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         returns_deleted: true,
-        ..Definition::new(RESOURCE, "PersistentVolume", Volume).short(&["pv"])
+        ..ResourceDefinition::new(RESOURCE, "PersistentVolume", Volume).short(&["pv"])
     }
 }
 

@@ -5,8 +5,8 @@ use serde_json::{Map, Value, json};
 
 use crate::defaults::{absent, text as text_or};
 use crate::object::{self, at, child_mut, map_of};
-use crate::resource::{Definition, Rules, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::storage::{self, ACCESS_MODES, CLAIM_PROTECTION, CLASS_BETA};
 use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
 use crate::validation::selector::label_selector;
@@ -16,15 +16,15 @@ use crate::{GroupResource, names, quantity};
 /// `persistentvolumeclaims`
 pub const RESOURCE: GroupResource = GroupResource::new("", "persistentvolumeclaims");
 
-const MERGE: &[Mark] = &[("PersistentVolumeClaimStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("PersistentVolumeClaimStatus", "conditions", by("type"))];
 const ATTRIBUTES: &str = "volumeAttributesClassName";
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         returns_deleted: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "PersistentVolumeClaim", Claim).short(&["pvc"])
+        ..ResourceDefinition::new(RESOURCE, "PersistentVolumeClaim", Claim).short(&["pvc"])
     }
 }
 

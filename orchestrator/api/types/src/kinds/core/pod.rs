@@ -1,8 +1,8 @@
 //! Pod: containers that run together on one node.
 
-mod cells;
+mod columns;
 mod defaults;
-mod parts;
+mod subresources;
 pub mod restart_delay;
 mod validation;
 
@@ -15,8 +15,8 @@ use crate::GroupResource;
 use crate::kind::Kind;
 use crate::object::{list_at, map_of};
 use crate::qos;
-use crate::resource::{Action, Definition, Deletion, Rules, Subresource, Verb};
-use crate::schema::{Mark, by, retaining};
+use crate::resource::{Action, ResourceDefinition, Deletion, Rules, Subresource, Verb};
+use crate::schema::{MergeMarker, by, retaining};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, string};
 use crate::validation::{Path, Report};
@@ -43,7 +43,7 @@ pub const RESIZE_PENDING: &str = "PodResizePending";
 pub const INFEASIBLE: &str = "Infeasible";
 
 const STREAM: &[Verb] = &[Verb::Create, Verb::Get];
-const MERGE: &[Mark] = &[
+const MERGE: &[MergeMarker] = &[
     ("PodSpec", "containers", by("name")),
     ("PodSpec", "initContainers", by("name")),
     ("PodSpec", "ephemeralContainers", by("name")),
@@ -70,14 +70,14 @@ const MERGE: &[Mark] = &[
     ("PodStatus", "conditions", by("type")),
 ];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: subresources(),
         deletion: Deletion::Grace,
         returns_deleted: true,
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "Pod", Pod).short(&["po"]).in_all().selectable(fields())
+        ..ResourceDefinition::new(RESOURCE, "Pod", Pod).short(&["po"]).in_all().selectable(fields())
     }
 }
 
@@ -135,7 +135,7 @@ impl Rules for Pod {
     }
 
     fn prepare_part(&self, part: &str, new: &mut Value, old: &Value) {
-        parts::prepare(part, new, old);
+        subresources::prepare(part, new, old);
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -170,6 +170,6 @@ impl Rules for Pod {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        cells::cells(object, now)
+        columns::cells(object, now)
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::kinds::core::pod;
 use crate::object::{at, child_mut, map_of};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, name, pairs, string};
 use crate::validation::{Path, Report};
 use crate::workload;
@@ -14,8 +14,8 @@ use crate::workload;
 /// `podtemplates`
 pub const RESOURCE: GroupResource = GroupResource::new("", "podtemplates");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition { counts_generations: true, ..Definition::new(RESOURCE, "PodTemplate", PodTemplate) }
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition { counts_generations: true, ..ResourceDefinition::new(RESOURCE, "PodTemplate", PodTemplate) }
 }
 
 struct PodTemplate;

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::kinds::apps::replica_set::ReplicaSet;
 use crate::object::{at, child_mut, i64_at, map_of};
-use crate::resource::{Definition, Deletion, Rules};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Deletion, Rules};
+use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::table::Column;
 use crate::validation::{Report, entries};
@@ -16,7 +16,7 @@ use crate::workload;
 /// `replicationcontrollers`
 pub const RESOURCE: GroupResource = GroupResource::new("", "replicationcontrollers");
 
-const MERGE: &[Mark] = &[("ReplicationControllerStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("ReplicationControllerStatus", "conditions", by("type"))];
 
 /// The ReplicaSet that says the same.
 #[must_use]
@@ -29,15 +29,15 @@ pub fn as_replica_set(object: &Value) -> Value {
     set
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let replicas =
         |it: &Value, _: &str| i64_at(it, &["status", "replicas"]).unwrap_or_default().to_string();
-    Definition {
+    ResourceDefinition {
         subresources: workload::subresources(),
         deletion: Deletion::Orphaning,
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "ReplicationController", ReplicationController)
+        ..ResourceDefinition::new(RESOURCE, "ReplicationController", ReplicationController)
             .short(&["rc"])
             .in_all()
             .selectable(vec![Field::read_by("status.replicas", replicas)])

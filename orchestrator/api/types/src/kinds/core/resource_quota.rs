@@ -10,7 +10,7 @@ use crate::names;
 use crate::object::{at, list_at, map_of};
 use crate::quantity::{self, Quantity};
 use crate::requirements::amounts;
-use crate::resource::{Definition, Rules, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, entries, items, text};
 
@@ -42,10 +42,10 @@ const WHOLE: [&str; 9] = [
 ];
 const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
-        ..Definition::new(RESOURCE, "ResourceQuota", ResourceQuota).short(&["quota"])
+        ..ResourceDefinition::new(RESOURCE, "ResourceQuota", ResourceQuota).short(&["quota"])
     }
 }
 

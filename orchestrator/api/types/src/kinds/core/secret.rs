@@ -9,7 +9,7 @@ use crate::GroupResource;
 use crate::defaults::text as text_or;
 use crate::names;
 use crate::object::{annotation, child_mut, map_of};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, count, name, since_creation, string, text as text_cell};
 use crate::validation::{Path, Report, entries, text};
@@ -17,8 +17,8 @@ use crate::validation::{Path, Report, entries, text};
 /// `secrets`
 pub const RESOURCE: GroupResource = GroupResource::new("", "secrets");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::new(RESOURCE, "Secret", Secret).selectable(vec![Field::path("type")])
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::new(RESOURCE, "Secret", Secret).selectable(vec![Field::path("type")])
 }
 
 struct Secret;

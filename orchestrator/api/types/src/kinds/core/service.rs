@@ -1,10 +1,10 @@
 //! Service: one name and address for many pods.
 
 mod allocated;
-mod cells;
+mod columns;
 mod defaults;
 mod external;
-mod families;
+mod ip_families;
 mod validation;
 
 use jiff::Timestamp;
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::names;
 use crate::object::map_of;
-use crate::resource::{Action, Definition, Rules, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{Action, ResourceDefinition, Rules, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, string};
 use crate::validation::Report;
@@ -25,15 +25,15 @@ pub(crate) use validation::port_or_name;
 /// `services`
 pub const RESOURCE: GroupResource = GroupResource::new("", "services");
 
-const MERGE: &[Mark] =
+const MERGE: &[MergeMarker] =
     &[("ServiceSpec", "ports", by("port")), ("ServiceStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: vec![Subresource::proxy(Action::ServiceProxy), Subresource::status()],
         returns_deleted: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "Service", Service)
+        ..ResourceDefinition::new(RESOURCE, "Service", Service)
             .short(&["svc"])
             .in_all()
             .selectable(vec![Field::path("spec.clusterIP"), Field::path("spec.type")])
@@ -69,7 +69,7 @@ impl Rules for Service {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         validation::service(report, object);
         external::validate(report, object, old);
-        families::validate(report, object, old);
+        ip_families::validate(report, object, old);
         if let Some(old) = old {
             validation::update(report, object, old);
         }
@@ -92,6 +92,6 @@ impl Rules for Service {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        cells::cells(object, now)
+        columns::cells(object, now)
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use crate::GroupResource;
 use crate::kind::Kind;
-use crate::resource::{Action, Definition, Plain, Subresource, Verb};
-use crate::schema::{Mark, by};
+use crate::resource::{Action, ResourceDefinition, DefaultRules, Subresource, Verb};
+use crate::schema::{MergeMarker, by};
 
 /// `serviceaccounts`
 pub const RESOURCE: GroupResource = GroupResource::new("", "serviceaccounts");
@@ -13,9 +13,9 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "serviceaccounts");
 /// The account of pods that name none; every namespace has it.
 pub const DEFAULT: &str = "default";
 
-const MERGE: &[Mark] = &[("ServiceAccount", "secrets", by("name"))];
+const MERGE: &[MergeMarker] = &[("ServiceAccount", "secrets", by("name"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let request = Kind::built_in("authentication.k8s.io", "v1", "TokenRequest");
     let token = Subresource {
         name: "token",
@@ -23,10 +23,10 @@ pub(in crate::kinds) fn definition() -> Definition {
         verbs: &[Verb::Create],
         action: Action::IssueToken,
     };
-    Definition {
+    ResourceDefinition {
         subresources: vec![token],
         returns_deleted: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "ServiceAccount", Plain).short(&["sa"])
+        ..ResourceDefinition::new(RESOURCE, "ServiceAccount", DefaultRules).short(&["sa"])
     }
 }

@@ -9,7 +9,7 @@ use crate::GroupResource;
 use crate::defaults::{absent, each, text as text_or};
 use crate::names;
 use crate::object::{at, i64_at, list_at, map_of};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{
     AGE, Column, NAME, NONE, UNSET, name, since_creation, string, text as text_cell,
 };
@@ -24,10 +24,10 @@ const SLICE_PORTS: usize = 20_000;
 /// More than this many addresses or ports are counted, not shown.
 const SHOWN: usize = 3;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         counts_generations: true,
-        ..Definition::new(RESOURCE, "EndpointSlice", EndpointSlice)
+        ..ResourceDefinition::new(RESOURCE, "EndpointSlice", EndpointSlice)
     }
 }
 

@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::standard::{self, EXEMPT};
+use super::builtin::{self, EXEMPT};
 use crate::defaults::nonzero;
 use crate::object::{self, bool_at, child_mut, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{self, AGE, Column, NAME, NONE, name, number, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -19,18 +19,18 @@ pub const RESOURCE: GroupResource =
 /// The condition that is true while its level is not there.
 pub const DANGLING: &str = "Dangling";
 
-const MERGE: &[Mark] = &[("FlowSchemaStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("FlowSchemaStatus", "conditions", by("type"))];
 const LAST_PRECEDENCE: i64 = 10_000;
 const VERBS: [&str; 9] =
     ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "FlowSchema", FlowSchema)
+        ..ResourceDefinition::new(RESOURCE, "FlowSchema", FlowSchema)
     }
 }
 
@@ -70,13 +70,13 @@ impl Rules for FlowSchema {
         for (index, it) in items(spec, "rules").iter().enumerate() {
             rule(report, &path.child("rules").index(index), it);
         }
-        if standard::is_mandatory(object::name(object)) {
-            standard::check_fixed(report, object, &standard::schemas());
+        if builtin::is_mandatory(object::name(object)) {
+            builtin::check_fixed(report, object, &builtin::schemas());
         }
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
-        standard::check_conditions(report, object);
+        builtin::check_conditions(report, object);
     }
 
     fn columns(&self) -> Vec<Column> {

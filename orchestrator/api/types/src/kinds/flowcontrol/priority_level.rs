@@ -3,12 +3,12 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::standard::{self, CATCH_ALL, EXEMPT};
+use super::builtin::{self, CATCH_ALL, EXEMPT};
 use crate::GroupResource;
 use crate::defaults::{absent, nonzero};
 use crate::object::{self, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{self, AGE, Column, NAME, NONE, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 
@@ -16,20 +16,20 @@ use crate::validation::{Path, Report, text};
 pub const RESOURCE: GroupResource =
     GroupResource::new("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations");
 
-const MERGE: &[Mark] = &[("PriorityLevelConfigurationStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("PriorityLevelConfigurationStatus", "conditions", by("type"))];
 const QUEUING: &str = "/spec/limited/limitResponse/queuing";
 /// Kubernetes' limit. A queue takes no memory while it is not used.
 const MOST_QUEUES: i64 = 10_000_000;
 /// A hand is dealt from one hash, and evenly only if it needs no more bits of it.
 const HAND_BITS: f64 = 60.0;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "PriorityLevelConfiguration", PriorityLevel)
+        ..ResourceDefinition::new(RESOURCE, "PriorityLevelConfiguration", PriorityLevel)
     }
 }
 
@@ -86,12 +86,12 @@ impl Rules for PriorityLevel {
             _ => {}
         }
         if object::name(object) == CATCH_ALL {
-            standard::check_fixed(report, object, &standard::levels());
+            builtin::check_fixed(report, object, &builtin::levels());
         }
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
-        standard::check_conditions(report, object);
+        builtin::check_conditions(report, object);
     }
 
     fn columns(&self) -> Vec<Column> {

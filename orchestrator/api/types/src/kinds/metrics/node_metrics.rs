@@ -5,16 +5,16 @@ use serde_json::Value;
 
 use super::summary::{self, Summary};
 use crate::GroupResource;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::Column;
 
 /// `nodes.metrics.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("metrics.k8s.io", "nodes");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
-        ..Definition::measured(RESOURCE, "NodeMetrics", NodeMetrics)
+        ..ResourceDefinition::measured(RESOURCE, "NodeMetrics", NodeMetrics)
     }
 }
 

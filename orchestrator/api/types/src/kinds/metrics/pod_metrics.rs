@@ -6,14 +6,14 @@ use serde_json::{Value, json};
 use super::summary::{self, Summary};
 use crate::GroupResource;
 use crate::object::{list_at, uid};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::Column;
 
 /// `pods.metrics.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("metrics.k8s.io", "pods");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::measured(RESOURCE, "PodMetrics", PodMetrics)
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::measured(RESOURCE, "PodMetrics", PodMetrics)
 }
 
 /// Those of a Pod, if it has run long enough to have any.

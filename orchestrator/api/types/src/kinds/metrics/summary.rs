@@ -15,7 +15,7 @@ use crate::time::print_time;
 
 /// How much is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Depth {
+pub enum StatsDetail {
     /// What control groups say.
     Load,
     /// Links and files too, for which every file of every pod is looked at.

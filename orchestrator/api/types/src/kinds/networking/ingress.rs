@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::{self, list_at, map_of, str_at};
-use crate::resource::{Definition, Rules, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -22,11 +22,11 @@ pub const GATEWAY_USER_ID: u32 = 65_480;
 /// So many hosts are shown in a table.
 const HOSTS_SHOWN: usize = 3;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         counts_generations: true,
-        ..Definition::new(RESOURCE, "Ingress", Ingress).short(&["ing"])
+        ..ResourceDefinition::new(RESOURCE, "Ingress", Ingress).short(&["ing"])
     }
 }
 

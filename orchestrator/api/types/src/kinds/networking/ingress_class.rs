@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::defaults::text as text_or;
 use crate::object::{self, str_at};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
@@ -18,11 +18,11 @@ pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-clas
 
 const CONTROLLER_BYTES_MAX: usize = 250;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
-        ..Definition::new(RESOURCE, "IngressClass", IngressClass)
+        ..ResourceDefinition::new(RESOURCE, "IngressClass", IngressClass)
     }
 }
 

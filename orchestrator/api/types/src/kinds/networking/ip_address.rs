@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::{at, str_at};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{Column, NAME, NONE, name, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
@@ -19,10 +19,10 @@ pub const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 /// The value of [`MANAGED_BY`] for those that come and go with their Services.
 pub const ALLOCATOR: &str = "ipallocator.k8s.io";
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
-        ..Definition::new(RESOURCE, "IPAddress", IpAddress).short(&["ip"])
+        ..ResourceDefinition::new(RESOURCE, "IPAddress", IpAddress).short(&["ip"])
     }
 }
 

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::{at, child_mut, map_of};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report, items, selector, text};
 use crate::{GroupResource, LabelSelector, names};
@@ -38,10 +38,10 @@ pub fn block(cidr: &str) -> Option<RangeInclusive<IpAddr>> {
     }
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         counts_generations: true,
-        ..Definition::new(RESOURCE, "NetworkPolicy", NetworkPolicy).short(&["netpol"])
+        ..ResourceDefinition::new(RESOURCE, "NetworkPolicy", NetworkPolicy).short(&["netpol"])
     }
 }
 

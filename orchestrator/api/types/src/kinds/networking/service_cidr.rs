@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::cidr::{Cidr, LONGEST_TWIN_PREFIX};
 use crate::object::{self, list_at, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report};
 
@@ -26,14 +26,14 @@ pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 /// The annotation with the IPv6 range of pods, in which each has the [`Cidr::twin`] of its IPv4 address. One ServiceCIDR has it, for good.
 pub const POD_CIDR: &str = "podium.dev/pod-cidr";
 
-const MERGE: &[Mark] = &[("ServiceCIDRStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("ServiceCIDRStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "ServiceCIDR", ServiceCidr)
+        ..ResourceDefinition::new(RESOURCE, "ServiceCIDR", ServiceCidr)
     }
 }
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::kinds::core::pod;
 use crate::requirements::amounts;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report, metadata};
 use crate::{GroupResource, names};
@@ -13,8 +13,8 @@ use crate::{GroupResource, names};
 /// `runtimeclasses.node.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("node.k8s.io", "runtimeclasses");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition { scope: Scope::Cluster, ..Definition::new(RESOURCE, "RuntimeClass", RuntimeClass) }
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition { scope: Scope::Cluster, ..ResourceDefinition::new(RESOURCE, "RuntimeClass", RuntimeClass) }
 }
 
 struct RuntimeClass;

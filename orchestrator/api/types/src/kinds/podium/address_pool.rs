@@ -1,8 +1,8 @@
 //! AddressPool, our own kind: `podium.dev/v1`, cluster-scoped. Addresses for Services of the type LoadBalancer, and for the API.
 //!
-//! Deliberately elsewhere: that it overlaps nothing else (`podium_api::admission`), and giving from it (`podium_controllers::balancer`).
+//! Deliberately elsewhere: that it overlaps nothing else (`podium_api::admission`), and giving from it (`podium_controllers::load_balancer`).
 
-mod span;
+mod range;
 
 use std::net::IpAddr;
 
@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{self, AGE, Column, NAME, integer, name, since_creation, string};
 use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report, items, text};
 
-pub use span::{Span, SpanError};
+pub use range::{AddressRange, SpanError};
 
 /// `addresspools.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "addresspools");
@@ -68,7 +68,7 @@ pub struct AddressPoolSpec {
     /// Of those that announce.
     pub node_selector: LabelSelector,
     /// How the network learns of them.
-    pub announce: Announce,
+    pub announce: AnnounceMode,
     /// Of routes, as they are written: [`community`].
     pub communities: Vec<String>,
     /// The one that is the API's.
@@ -87,7 +87,7 @@ pub struct AddressPoolStatus {
 
 /// How the network learns where an address is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Announce {
+pub enum AnnounceMode {
     /// One node answers ARP or NDP.
     #[default]
     Link,
@@ -98,7 +98,7 @@ pub enum Announce {
 
 impl AddressPoolSpec {
     /// Its addresses, in the order in which they are given.
-    pub fn spans(&self) -> impl Iterator<Item = Span> {
+    pub fn spans(&self) -> impl Iterator<Item = AddressRange> {
         self.addresses.iter().filter_map(|text| text.parse().ok())
     }
 
@@ -123,12 +123,12 @@ pub fn community(text: &str) -> Option<u32> {
     }
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
-        ..Definition::new(RESOURCE, "AddressPool", PoolRules)
+        ..ResourceDefinition::new(RESOURCE, "AddressPool", PoolRules)
     }
 }
 
@@ -181,17 +181,17 @@ impl Rules for PoolRules {
 }
 
 /// Gives those that are right.
-fn check_spans(report: &mut Report, path: &Path<'_>, written: &[Value]) -> Vec<Span> {
+fn check_spans(report: &mut Report, path: &Path<'_>, written: &[Value]) -> Vec<AddressRange> {
     if written.is_empty() {
         report.required(path, "which addresses shall be given?");
     } else if written.len() > SPANS_MAX {
         report.too_many(path, written.len(), SPANS_MAX);
     }
-    let mut spans: Vec<Span> = Vec::new();
+    let mut spans: Vec<AddressRange> = Vec::new();
     for (index, text) in written.iter().take(SPANS_MAX).enumerate() {
         let (path, text) = (path.index(index), text.as_str().unwrap_or_default());
-        let mut special = SPECIAL.into_iter().filter_map(Span::network);
-        match text.parse::<Span>() {
+        let mut special = SPECIAL.into_iter().filter_map(AddressRange::network);
+        match text.parse::<AddressRange>() {
             Err(error) => report.invalid(&path, text, &error.to_string()),
             Ok(span) if special.any(|it| it.overlaps(span)) => {
                 report.invalid(&path, text, "has addresses that no host may have");

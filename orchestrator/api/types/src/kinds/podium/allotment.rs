@@ -9,7 +9,7 @@
 //!
 //! Invariants: a node erases nothing but by `erase`, and never makes anew what has been Ready.
 //!
-//! Deliberately elsewhere: who orders what (`podium_controllers::disks`), and the files (`podium_disks`).
+//! Deliberately elsewhere: who orders what (`podium_controllers::volume_drivers`), and the files (`podium_disks`).
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use crate::GroupResource;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::object::{at, bool_at, i64_at};
 use crate::quantity::Quantity;
-use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 
@@ -126,7 +126,7 @@ impl AllotmentStatus {
 /// What is left of one disk of a machine for new volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Room {
+pub struct DiskCapacity {
     /// Its name in `machine.disks`; empty for STATE.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub disk: String,
@@ -134,12 +134,12 @@ pub struct Room {
     pub bytes: u64,
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
-        ..Definition::new(RESOURCE, "Allotment", AllotmentRules)
+        ..ResourceDefinition::new(RESOURCE, "Allotment", AllotmentRules)
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! Its name is the address, written in the one usual way: so no address is given twice.
 //!
-//! Here is also what a node tells the leader of what it can announce: [`Offer`].
+//! Here is also what a node tells the leader of what it can announce: [`AnnounceCapabilities`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,10 +13,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::address_pool::{Announce, check_way};
+use super::address_pool::{AnnounceMode, check_way};
 use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, ObjectKey};
@@ -24,7 +24,7 @@ use crate::{GroupResource, ObjectKey};
 /// `announcements.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "announcements");
 
-/// The annotation of a Node that holds its [`Offer`], in JSON.
+/// The annotation of a Node that holds its [`AnnounceCapabilities`], in JSON.
 pub const OFFER: &str = "podium.dev/announces";
 
 /// See the module.
@@ -47,7 +47,7 @@ pub struct AnnouncementSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<AnnouncedService>,
     /// As the pool says.
-    pub announce: Announce,
+    pub announce: AnnounceMode,
     /// As the pool says.
     pub communities: Vec<String>,
     /// Who announces it, by name; on a link, one at most.
@@ -69,14 +69,14 @@ pub struct AnnouncedService {
 /// What a node can announce. One that says nothing is given nothing: it shuts down, or is of a version without pools.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Offer {
+pub struct AnnounceCapabilities {
     /// The networks of its links, as `192.0.2.0/24`.
     pub networks: Vec<String>,
     /// Its sessions by the names of the BGPPeers: `None` if established, or else why not.
     pub sessions: BTreeMap<String, Option<String>>,
 }
 
-impl Offer {
+impl AnnounceCapabilities {
     /// That of the Node with this metadata.
     #[must_use]
     pub fn of(node: &ObjectMeta) -> Option<Self> {
@@ -98,10 +98,10 @@ impl Announcement {
     }
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
-        ..Definition::new(RESOURCE, "Announcement", AnnouncementRules)
+        ..ResourceDefinition::new(RESOURCE, "Announcement", AnnouncementRules)
     }
 }
 

@@ -15,8 +15,8 @@ use super::os::{OsImage, OsRelease, version_numbers};
 use crate::GroupResource;
 use crate::defaults::absent;
 use crate::object::{annotation, at, child_mut, i64_at, list_at, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, NONE, name, since_creation, string, text as text_cell};
 use crate::validation::{Path, Report, items, text};
 
@@ -37,15 +37,15 @@ const WAIT_HOURS: i32 = 24;
 const VERSION_BYTES: usize = 10;
 const SIGNATURE_BYTES: usize = 64;
 
-const MERGE: &[Mark] = &[("ClusterUpgradeStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("ClusterUpgradeStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "ClusterUpgrade", ClusterUpgradeRules)
+        ..ResourceDefinition::new(RESOURCE, "ClusterUpgrade", ClusterUpgradeRules)
     }
 }
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::kinds::certificates::pem;
 use crate::object::at;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, NONE, name, since_creation, string, text as text_cell};
 use crate::validation::{Path, Report, items, text};
 
@@ -23,11 +23,11 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "identitypr
 /// Users and groups whose names begin so are the cluster's own.
 const OWN_PREFIXES: [&str; 2] = ["system:", "podium:"];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
-        ..Definition::new(RESOURCE, "IdentityProvider", IdentityProvider)
+        ..ResourceDefinition::new(RESOURCE, "IdentityProvider", IdentityProvider)
     }
 }
 

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::object::{self, at, i64_at, str_at};
-use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names, time};
@@ -30,7 +30,7 @@ const KEY_LETTERS: usize = 44;
 
 /// Why a token admits nobody.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Closed {
+pub enum InactiveReason {
     /// With the reason.
     #[error("was revoked: {0}")]
     Revoked(String),
@@ -44,15 +44,15 @@ pub enum Closed {
 
 /// Why this token admits nobody now, if it does not.
 #[must_use]
-pub fn closed(token: &Value, now: Timestamp) -> Option<Closed> {
+pub fn closed(token: &Value, now: Timestamp) -> Option<InactiveReason> {
     if let Some(reason) = str_at(token, &["spec", "revoked"]) {
-        return Some(Closed::Revoked(reason.to_owned()));
+        return Some(InactiveReason::Revoked(reason.to_owned()));
     }
     let has_passed = |end: &&str| time::parse_time(end).is_none_or(|end| end <= now);
     if let Some(end) = str_at(token, &["spec", "expires"]).filter(has_passed) {
-        return Some(Closed::Expired(end.to_owned()));
+        return Some(InactiveReason::Expired(end.to_owned()));
     }
-    uses_left(token).is_some_and(|left| left == 0).then_some(Closed::Spent)
+    uses_left(token).is_some_and(|left| left == 0).then_some(InactiveReason::Spent)
 }
 
 /// How many machines a token with `spec.uses` has admitted.
@@ -72,18 +72,18 @@ pub fn uses_left(token: &Value) -> Option<i64> {
 pub fn state(token: &Value, now: Timestamp) -> &'static str {
     match closed(token, now) {
         None => "Open",
-        Some(Closed::Revoked(_)) => "Revoked",
-        Some(Closed::Expired(_)) => "Expired",
-        Some(Closed::Spent) => "Spent",
+        Some(InactiveReason::Revoked(_)) => "Revoked",
+        Some(InactiveReason::Expired(_)) => "Expired",
+        Some(InactiveReason::Spent) => "Spent",
     }
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
-        ..Definition::new(RESOURCE, "JoinToken", JoinToken)
+        ..ResourceDefinition::new(RESOURCE, "JoinToken", JoinToken)
     }
 }
 

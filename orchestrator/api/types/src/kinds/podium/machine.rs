@@ -12,12 +12,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::allotment::Room;
+use super::allotment::DiskCapacity;
 use super::os::{OsOrder, OsStatus};
 use crate::GroupResource;
 use crate::object::{at, bool_at, i64_at, list_at, str_at};
-use crate::resource::{Action, Definition, Rules, Scope, Subresource, Verb};
-use crate::schema::{Mark, by};
+use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, Verb};
+use crate::schema::{MergeMarker, by};
 use crate::table::{
     AGE, Column, NAME, UNKNOWN, condition, name, or_none, since, since_creation, string,
     text as text_cell,
@@ -34,15 +34,15 @@ pub const PROVEN_ADDRESSES: &str = "podium.dev/proven-addresses";
 /// An annotation: the key of the machine's store is to have at least this number.
 pub const STORE_KEY: &str = "podium.dev/store-key";
 
-const MERGE: &[Mark] = &[("MachineStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("MachineStatus", "conditions", by("type"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: subresources(),
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "Machine", MachineRules)
+        ..ResourceDefinition::new(RESOURCE, "Machine", MachineRules)
     }
 }
 
@@ -82,7 +82,7 @@ impl Rules for MachineRules {
         }
         range::pod_ranges(report, object);
         if let Some(voting) = spec.get("voting") {
-            report.one_of(&path.child("voting"), voting, &Voting::NAMES);
+            report.one_of(&path.child("voting"), voting, &VoterEligibility::NAMES);
         }
     }
 
@@ -209,13 +209,13 @@ pub struct MachineSpec {
     pub pod_cidrs: Vec<String>,
     /// Whether it may vote in the store. The word of an administrator, or of the token that it joined with; never its own.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub voting: Option<Voting>,
+    pub voting: Option<VoterEligibility>,
     /// Which version it should run. The leader's word, never its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub os: Option<OsOrder>,
     /// How it came, if the cluster has booted it over the network.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub newcomer: Option<Newcomer>,
+    pub newcomer: Option<PendingMachine>,
 }
 
 impl MachineSpec {
@@ -229,7 +229,7 @@ impl MachineSpec {
 /// A blank machine that the cluster has booted, or one whose token asks for approval. All but `approved` is the word of a stranger.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Newcomer {
+pub struct PendingMachine {
     /// Where it waits.
     pub address: String,
     /// Of the key that it has until it is switched off; its console shows the same.
@@ -245,7 +245,7 @@ pub struct Newcomer {
 
 /// Whether a machine may vote, and how much it is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Voting {
+pub enum VoterEligibility {
     /// It gets a seat before others.
     Preferred,
     /// It gets one where one is free.
@@ -258,7 +258,7 @@ pub enum Voting {
     Expelled,
 }
 
-impl Voting {
+impl VoterEligibility {
     const NAMES: [&str; 5] = ["Preferred", "Allowed", "Reserve", "Denied", "Expelled"];
 }
 
@@ -295,7 +295,7 @@ pub struct MachineStatus {
     pub os: Option<OsStatus>,
     /// What is left for new volumes of the class `local`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub room: Vec<Room>,
+    pub room: Vec<DiskCapacity>,
     /// With what its log and snapshots are encrypted, if it has some and they are.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store_key: Option<StoreKey>,
@@ -353,7 +353,7 @@ impl k8s_openapi::Metadata for Machine {
 /// The wire form, with the two fields that every object carries.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Wire {
+struct SerializedMachine {
     #[serde(default)]
     api_version: String,
     #[serde(default)]
@@ -368,7 +368,7 @@ struct Wire {
 
 impl Serialize for Machine {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let wire = Wire {
+        let wire = SerializedMachine {
             api_version: <Self as k8s_openapi::Resource>::API_VERSION.to_owned(),
             kind: <Self as k8s_openapi::Resource>::KIND.to_owned(),
             metadata: self.metadata.clone(),
@@ -381,7 +381,7 @@ impl Serialize for Machine {
 
 impl<'de> Deserialize<'de> for Machine {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Wire { api_version, kind, metadata, spec, status } = Wire::deserialize(deserializer)?;
+        let SerializedMachine { api_version, kind, metadata, spec, status } = SerializedMachine::deserialize(deserializer)?;
         let expected = |found: &str, ours: &str| found.is_empty() || found == ours;
         if !expected(&api_version, <Self as k8s_openapi::Resource>::API_VERSION)
             || !expected(&kind, <Self as k8s_openapi::Resource>::KIND)

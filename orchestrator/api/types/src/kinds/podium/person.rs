@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::names;
 use crate::object;
-use crate::resource::{Action, Definition, Rules, Scope, Subresource, Verb};
+use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, Verb};
 use crate::validation::{Path, Report};
 
 /// `people.podium.dev`
@@ -20,17 +20,17 @@ const ADMINISTRATOR: &str = "admin";
 /// Names before which this stands are of programs.
 const SYSTEM_PREFIX: &str = "system:";
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let certificate = Subresource {
         name: "certificate",
         kind: None,
         verbs: &[Verb::Create],
         action: Action::PersonCertificate,
     };
-    Definition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![certificate],
-        ..Definition::new(RESOURCE, "Person", Person)
+        ..ResourceDefinition::new(RESOURCE, "Person", Person)
     }
 }
 

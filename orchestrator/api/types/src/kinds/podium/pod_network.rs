@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::cidr::Cidr;
 use crate::object::str_at;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, ObjectKey};
@@ -52,11 +52,11 @@ pub fn room(network: Cidr) -> usize {
     1 << NODE_PREFIX.saturating_sub(network.prefix())
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
-        ..Definition::new(RESOURCE, "PodNetwork", PodNetwork)
+        ..ResourceDefinition::new(RESOURCE, "PodNetwork", PodNetwork)
     }
 }
 

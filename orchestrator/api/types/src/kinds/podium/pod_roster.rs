@@ -2,21 +2,21 @@
 //!
 //! The leader writes one for each node as long as the cluster has a policy; nodes only read them.
 //!
-//! Deliberately elsewhere: what is in it (`podium_network_policy::roster`).
+//! Deliberately elsewhere: what is in it (`podium_network_policy::pod_roster`).
 
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::GroupResource;
 use crate::object::list_at;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, integer, name, since_creation};
 
 /// `podrosters.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "podrosters");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition { scope: Scope::Cluster, ..Definition::new(RESOURCE, "PodRoster", PodRoster) }
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition { scope: Scope::Cluster, ..ResourceDefinition::new(RESOURCE, "PodRoster", PodRoster) }
 }
 
 struct PodRoster;

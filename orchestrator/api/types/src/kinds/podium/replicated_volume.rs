@@ -12,9 +12,9 @@
 //! Invariants: a copy in sync has every write whose flush was acknowledged, and the last one is never given up.
 //!
 //! Deliberately elsewhere: which changes of the record are legal ([`transition`]), when they are made (`podium_replicated_volumes`), who orders
-//! what (`podium_controllers`), and the kernel's side (`podium_disks::mirror`).
+//! what (`podium_controllers`), and the kernel's side (`podium_disks::replicated`).
 
-pub mod standing;
+pub mod health;
 pub mod transition;
 
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ use crate::GroupResource;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use crate::object::{annotation, list_at};
 use crate::quantity::Quantity;
-use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report};
 
@@ -353,12 +353,12 @@ pub fn has_copy_on(volume: &Value, node: &str) -> bool {
     list_at(volume, &["spec", "copies"]).iter().any(|copy| copy["nodeName"] == node)
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
-        ..Definition::new(RESOURCE, "ReplicatedVolume", ReplicatedVolumeRules)
+        ..ResourceDefinition::new(RESOURCE, "ReplicatedVolume", ReplicatedVolumeRules)
     }
 }
 

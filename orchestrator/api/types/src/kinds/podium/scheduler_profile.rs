@@ -14,7 +14,7 @@ use crate::defaults::{absent, each, text as text_or};
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::kinds::admissionregistration::matching::{client_config, set_client_defaults};
 use crate::object::{child_mut, list_at, map_of};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report, entries, items, text};
 use crate::{GroupResource, names};
@@ -129,11 +129,11 @@ fn timeout(text: &str) -> Option<Duration> {
     (!time.is_zero() && time <= LONGEST_CALL).then_some(time)
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
-        ..Definition::new(RESOURCE, "SchedulerProfile", ProfileRules)
+        ..ResourceDefinition::new(RESOURCE, "SchedulerProfile", ProfileRules)
     }
 }
 

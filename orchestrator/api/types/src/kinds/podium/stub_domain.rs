@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::object::{self, list_at};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names};
@@ -30,11 +30,11 @@ pub fn nameservers(object: &Value) -> Vec<SocketAddr> {
     written(object).filter_map(nameserver).collect()
 }
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
-        ..Definition::new(RESOURCE, "StubDomain", StubDomain)
+        ..ResourceDefinition::new(RESOURCE, "StubDomain", StubDomain)
     }
 }
 

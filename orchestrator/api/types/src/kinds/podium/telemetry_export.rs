@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::identity_provider::check_authorities;
 use crate::defaults::absent;
 use crate::object::{at, child_mut, map_of};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -27,11 +27,11 @@ pub const CLUSTER: &str = "cluster";
 const OWN_HEADERS: [&str; 5] =
     ["content-encoding", "content-length", "content-type", "host", "transfer-encoding"];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
-        ..Definition::new(RESOURCE, "TelemetryExport", TelemetryExport)
+        ..ResourceDefinition::new(RESOURCE, "TelemetryExport", TelemetryExport)
     }
 }
 

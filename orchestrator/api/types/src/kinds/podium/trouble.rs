@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::names;
-use crate::resource::{Definition, Question, Rules, Verb};
+use crate::resource::{ResourceDefinition, ReviewKind, Rules, Verb};
 use crate::selector::Field;
 use crate::table::{Column, NAME, NONE, integer, name, number, since, string, text};
 use crate::time::time_of;
@@ -15,12 +15,12 @@ use crate::time::time_of;
 /// `troubles.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "troubles");
 
-pub(in crate::kinds) fn definition() -> Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let fields = ["severity", "reason", "about.kind", "about.name"];
-    Definition {
+    ResourceDefinition {
         verbs: &[Verb::Get, Verb::List],
-        question: Some(Question::Trouble),
-        ..Definition::new(RESOURCE, "Trouble", Trouble)
+        question: Some(ReviewKind::Trouble),
+        ..ResourceDefinition::new(RESOURCE, "Trouble", Trouble)
     }
     .selectable(fields.into_iter().map(Field::path).collect())
 }

@@ -6,8 +6,8 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::int_or_string;
 use crate::object::{at, map_of};
-use crate::resource::{Definition, Rules, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, integer, name, number, since_creation, string};
 use crate::validation::{Path, Report, selector};
 use crate::workload;
@@ -15,16 +15,16 @@ use crate::workload;
 /// `poddisruptionbudgets.policy`
 pub const RESOURCE: GroupResource = GroupResource::new("policy", "poddisruptionbudgets");
 
-const MERGE: &[Mark] = &[("PodDisruptionBudgetStatus", "conditions", by("type"))];
+const MERGE: &[MergeMarker] = &[("PodDisruptionBudgetStatus", "conditions", by("type"))];
 const COUNTS: [&str; 4] =
     ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "PodDisruptionBudget", PodDisruptionBudget).short(&["pdb"])
+        ..ResourceDefinition::new(RESOURCE, "PodDisruptionBudget", PodDisruptionBudget).short(&["pdb"])
     }
 }
 

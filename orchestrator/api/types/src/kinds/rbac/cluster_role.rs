@@ -12,7 +12,7 @@ use super::role;
 use super::rule::{self, PolicyRule};
 use crate::GroupResource;
 use crate::names;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::selector::LabelSelector;
 use crate::table::Column;
 use crate::validation::{Path, Report, items, selector};
@@ -20,10 +20,10 @@ use crate::validation::{Path, Report, items, selector};
 /// `clusterroles.rbac.authorization.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("rbac.authorization.k8s.io", "clusterroles");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
-        ..Definition::new(RESOURCE, "ClusterRole", ClusterRoleRules)
+        ..ResourceDefinition::new(RESOURCE, "ClusterRole", ClusterRoleRules)
     }
 }
 

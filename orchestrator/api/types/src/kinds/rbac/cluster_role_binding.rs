@@ -2,15 +2,15 @@
 
 use super::role_binding::Binding;
 use crate::GroupResource;
-use crate::resource::{Definition, Scope};
+use crate::resource::{ResourceDefinition, Scope};
 
 /// `clusterrolebindings.rbac.authorization.k8s.io`
 pub const RESOURCE: GroupResource =
     GroupResource::new("rbac.authorization.k8s.io", "clusterrolebindings");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
-        ..Definition::new(RESOURCE, "ClusterRoleBinding", Binding { roles: &["ClusterRole"] })
+        ..ResourceDefinition::new(RESOURCE, "ClusterRoleBinding", Binding { roles: &["ClusterRole"] })
     }
 }

@@ -7,15 +7,15 @@ use super::rule;
 use crate::GroupResource;
 use crate::names;
 use crate::object::str_at;
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, name};
 use crate::validation::Report;
 
 /// `roles.rbac.authorization.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("rbac.authorization.k8s.io", "roles");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::new(RESOURCE, "Role", Role)
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::new(RESOURCE, "Role", Role)
 }
 
 struct Role;

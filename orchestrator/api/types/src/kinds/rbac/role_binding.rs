@@ -9,7 +9,7 @@ use crate::GroupResource;
 use crate::defaults::{each, text as text_or};
 use crate::names;
 use crate::object::{child_mut, map_of};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 
@@ -18,8 +18,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("rbac.authorization.k8s.i
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::new(RESOURCE, "RoleBinding", Binding { roles: &["ClusterRole", "Role"] })
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::new(RESOURCE, "RoleBinding", Binding { roles: &["ClusterRole", "Role"] })
 }
 
 /// What the values of both kinds of bindings mean.

@@ -13,7 +13,7 @@ const ALL: &str = "*";
 
 /// What somebody wants to do to objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Deed<'a> {
+pub struct ResourceAccess<'a> {
     /// `get`
     pub verb: &'a str,
     /// Of the resource; empty for core.
@@ -28,7 +28,7 @@ pub struct Deed<'a> {
 
 /// Whether a rule allows it.
 #[must_use]
-pub fn allows(rule: &PolicyRule, deed: Deed<'_>) -> bool {
+pub fn allows(rule: &PolicyRule, deed: ResourceAccess<'_>) -> bool {
     let resource = |of: &String| {
         of == ALL
             || match deed.subresource {
@@ -221,8 +221,8 @@ mod tests {
         serde_json::from_value(rules).expect("rules")
     }
 
-    fn on<'a>(verb: &'a str, resource: &'a str, subresource: &'a str, name: &'a str) -> Deed<'a> {
-        Deed { verb, group: "", resource, subresource, name }
+    fn on<'a>(verb: &'a str, resource: &'a str, subresource: &'a str, name: &'a str) -> ResourceAccess<'a> {
+        ResourceAccess { verb, group: "", resource, subresource, name }
     }
 
     #[test]
@@ -242,7 +242,7 @@ mod tests {
         ] {
             assert!(!allows(rule, on(verb, resource, part, "")), "{verb} {resource}/{part}");
         }
-        assert!(!allows(rule, Deed { group: "metrics.k8s.io", ..on("get", "pods", "", "") }));
+        assert!(!allows(rule, ResourceAccess { group: "metrics.k8s.io", ..on("get", "pods", "", "") }));
         let named = &rules(
             json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "resourceNames": ["a"]}]),
         )[0];

@@ -3,18 +3,18 @@
 use serde_json::Value;
 
 use crate::GroupResource;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::validation::{Path, Report, items, text};
 
 /// `deviceclasses.resource.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "deviceclasses");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
         returns_deleted: true,
-        ..Definition::new(RESOURCE, "DeviceClass", DeviceClass)
+        ..ResourceDefinition::new(RESOURCE, "DeviceClass", DeviceClass)
     }
 }
 

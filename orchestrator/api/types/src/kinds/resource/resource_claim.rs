@@ -8,8 +8,8 @@ use serde_json::{Map, Value, json};
 use super::device_class::selectors;
 use crate::defaults::{each, nonzero, text as text_or};
 use crate::object::{child_mut, map_of};
-use crate::resource::{Definition, Rules, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -17,14 +17,14 @@ use crate::{GroupResource, names};
 /// `resourceclaims.resource.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resourceclaims");
 
-const MERGE: &[Mark] = &[("ResourceClaimStatus", "reservedFor", by("uid"))];
+const MERGE: &[MergeMarker] = &[("ResourceClaimStatus", "reservedFor", by("uid"))];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         subresources: vec![Subresource::status()],
         returns_deleted: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "ResourceClaim", ResourceClaim)
+        ..ResourceDefinition::new(RESOURCE, "ResourceClaim", ResourceClaim)
     }
 }
 

@@ -5,16 +5,16 @@ use serde_json::Value;
 use super::resource_claim::{spec_defaults, validate_spec};
 use crate::GroupResource;
 use crate::object::{child_mut, map_of};
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::validation::{Path, Report};
 
 /// `resourceclaimtemplates.resource.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resourceclaimtemplates");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         returns_deleted: true,
-        ..Definition::new(RESOURCE, "ResourceClaimTemplate", Template)
+        ..ResourceDefinition::new(RESOURCE, "ResourceClaimTemplate", Template)
     }
 }
 

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::resource_claim::named;
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report, items};
@@ -16,12 +16,12 @@ pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resou
 /// The ways to say where the devices can be reached.
 const PLACES: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
         returns_deleted: true,
-        ..Definition::new(RESOURCE, "ResourceSlice", ResourceSlice)
+        ..ResourceDefinition::new(RESOURCE, "ResourceSlice", ResourceSlice)
             .selectable(["spec.nodeName", "spec.driver"].map(Field::path).into())
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::defaults::text as text_or;
 use crate::object::{self, bool_at, i64_at, map_of};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, integer, name, number, since_creation, string, text};
 use crate::validation::{Path, Report};
 
@@ -19,10 +19,10 @@ pub const SYSTEM: [(&str, i64); 2] =
 const SYSTEM_PREFIX: &str = "system-";
 const HIGHEST: i64 = 1_000_000_000;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
-        ..Definition::new(RESOURCE, "PriorityClass", PriorityClass).short(&["pc"])
+        ..ResourceDefinition::new(RESOURCE, "PriorityClass", PriorityClass).short(&["pc"])
     }
 }
 

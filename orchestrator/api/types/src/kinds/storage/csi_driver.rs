@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::defaults::{absent, text as text_or};
 use crate::object::{bool_at, child_mut, map_of};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, UNSET, name, or_none, since_creation, string};
 use crate::validation::token::seconds;
 use crate::validation::{Path, Report, items, text};
@@ -16,12 +16,12 @@ pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csidri
 
 const MODES: &str = "volumeLifecycleModes";
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         returns_deleted: true,
         counts_generations: true,
-        ..Definition::new(RESOURCE, "CSIDriver", Driver)
+        ..ResourceDefinition::new(RESOURCE, "CSIDriver", Driver)
     }
 }
 

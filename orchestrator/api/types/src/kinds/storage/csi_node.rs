@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use super::csi_driver;
 use crate::object::{child_mut, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
-use crate::schema::{Mark, by};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, integer, name, since_creation};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -14,18 +14,18 @@ use crate::{GroupResource, names};
 /// `csinodes.storage.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csinodes");
 
-const MERGE: &[Mark] =
+const MERGE: &[MergeMarker] =
     &[("CSINodeSpec", "drivers", by("name")), ("CSINodeStatus", "storageHealth", by("name"))];
 /// CSI, `NodeGetInfo`.
 const NODE_ID_BYTES_MAX: usize = 256;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         returns_deleted: true,
         merge_marks: MERGE,
-        ..Definition::new(RESOURCE, "CSINode", Drivers)
+        ..ResourceDefinition::new(RESOURCE, "CSINode", Drivers)
     }
 }
 

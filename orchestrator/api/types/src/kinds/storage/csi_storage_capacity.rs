@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::kinds::core::persistent_volume_claim::not_negative;
-use crate::resource::{Definition, Rules};
+use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, UNSET, name, string, text};
 use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report};
@@ -13,8 +13,8 @@ use crate::{GroupResource, names};
 /// `csistoragecapacities.storage.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csistoragecapacities");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition::new(RESOURCE, "CSIStorageCapacity", Capacity)
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition::new(RESOURCE, "CSIStorageCapacity", Capacity)
 }
 
 struct Capacity;

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::defaults::text as text_or;
 use crate::object::{self, bool_at, map_of};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{self, AGE, Column, NAME, since_creation, string};
 use crate::validation::{Path, Report, entries, items};
 use crate::{GroupResource, names, storage};
@@ -17,11 +17,11 @@ pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "storag
 const PARAMETERS_MAX: usize = 512;
 const PARAMETERS_BYTES_MAX: usize = 256 << 10;
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         returns_deleted: true,
-        ..Definition::new(RESOURCE, "StorageClass", StorageClass).short(&["sc"])
+        ..ResourceDefinition::new(RESOURCE, "StorageClass", StorageClass).short(&["sc"])
     }
 }
 

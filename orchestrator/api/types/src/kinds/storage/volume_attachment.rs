@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::csi_driver;
 use crate::defaults::absent;
 use crate::object::{bool_at, child_mut, map_of};
-use crate::resource::{Definition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names};
@@ -14,12 +14,12 @@ use crate::{GroupResource, names};
 /// `volumeattachments.storage.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "volumeattachments");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         returns_deleted: true,
-        ..Definition::new(RESOURCE, "VolumeAttachment", Attachment)
+        ..ResourceDefinition::new(RESOURCE, "VolumeAttachment", Attachment)
     }
 }
 

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::{csi_driver, storage_class};
-use crate::resource::{Definition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::storage::ATTRIBUTES_PROTECTION;
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report, entries};
@@ -13,11 +13,11 @@ use crate::{GroupResource, object};
 /// `volumeattributesclasses.storage.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "volumeattributesclasses");
 
-pub(in crate::kinds) fn definition() -> Definition {
-    Definition {
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
         scope: Scope::Cluster,
         returns_deleted: true,
-        ..Definition::new(RESOURCE, "VolumeAttributesClass", AttributesClass).short(&["vac"])
+        ..ResourceDefinition::new(RESOURCE, "VolumeAttributesClass", AttributesClass).short(&["vac"])
     }
 }
 

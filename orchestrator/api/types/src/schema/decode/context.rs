@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::super::tree::{Shape, Tree};
+use super::super::tree::{FieldType, Tree};
 use super::{DecodeError, Decoded, FieldValidation};
 
 /// More complaints than this about one object are not collected.
@@ -80,7 +80,7 @@ impl<'t> Context<'t> {
     }
 
     /// Notes, unless one was noted before, that something else stands here than may.
-    pub(super) fn mismatch(&mut self, found: &str, shape: &Shape) {
+    pub(super) fn mismatch(&mut self, found: &str, shape: &FieldType) {
         if self.type_error.is_some() {
             return;
         }
@@ -122,21 +122,23 @@ pub(super) fn quote(text: &str) -> String {
 }
 
 /// The type as Go would print it.
-fn go_type(tree: &Tree, shape: &Shape) -> String {
+fn go_type(tree: &Tree, shape: &FieldType) -> String {
     match shape {
-        Shape::Any => "interface {}".to_owned(),
-        Shape::String => "string".to_owned(),
-        Shape::Bool => "bool".to_owned(),
-        Shape::Int32 => "int32".to_owned(),
-        Shape::Int64 => "int64".to_owned(),
-        Shape::Double => "float64".to_owned(),
-        Shape::Bytes => "[]uint8".to_owned(),
-        Shape::Time => "v1.Time".to_owned(),
-        Shape::MicroTime => "v1.MicroTime".to_owned(),
-        Shape::Quantity => "resource.Quantity".to_owned(),
-        Shape::IntOrString => "intstr.IntOrString".to_owned(),
-        Shape::List(items) => format!("[]{}", go_type(tree, items)),
-        Shape::Map(values) => format!("map[string]{}", go_type(tree, values)),
-        Shape::Object(index) | Shape::Either(index, _) => tree.ty(*index).go_name().to_owned(),
+        FieldType::Any => "interface {}".to_owned(),
+        FieldType::String => "string".to_owned(),
+        FieldType::Bool => "bool".to_owned(),
+        FieldType::Int32 => "int32".to_owned(),
+        FieldType::Int64 => "int64".to_owned(),
+        FieldType::Double => "float64".to_owned(),
+        FieldType::Bytes => "[]uint8".to_owned(),
+        FieldType::Time => "v1.Time".to_owned(),
+        FieldType::MicroTime => "v1.MicroTime".to_owned(),
+        FieldType::Quantity => "resource.Quantity".to_owned(),
+        FieldType::IntOrString => "intstr.IntOrString".to_owned(),
+        FieldType::List(items) => format!("[]{}", go_type(tree, items)),
+        FieldType::Map(values) => format!("map[string]{}", go_type(tree, values)),
+        FieldType::Object(index) | FieldType::Either(index, _) => {
+            tree.ty(*index).go_name().to_owned()
+        }
     }
 }

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use super::demands::{Counted, Demand, INTEGER_OR_STRING};
-use super::{Node, WEIGHT_MAX_BYTES, number, weight};
+use super::constraints::{Constraint, INTEGER_OR_STRING, SizeKind};
+use super::{Node, WEIGHT_MAX_BYTES, decoded_size, number};
 use crate::validation::{Path, Report, metadata};
 
 /// More causes than this are not told of one object.
@@ -39,7 +39,7 @@ impl Node {
 
 /// Reports an object that could not be read again, or only with too much memory. Gives whether it is none such.
 pub(crate) fn is_bounded(report: &mut Report, object: &Value) -> bool {
-    let (bytes, depth) = weight::of_value(object);
+    let (bytes, depth) = decoded_size::of_value(object);
     if bytes > WEIGHT_MAX_BYTES {
         report.too_long(named(&Path::Root), "with its defaults the object has too many parts");
     } else if depth > DEPTH_MAX {
@@ -95,16 +95,26 @@ impl Check<'_> {
         }
         for demand in &node.demands {
             match (demand, value) {
-                (Demand::Enum(values), _) => self.one_of(values, path, value),
+                (Constraint::Enum(values), _) => self.one_of(values, path, value),
                 (_, Value::Null) => {}
-                (Demand::AtLeast(..) | Demand::AtMost(..), _) => self.count(demand, path, value),
-                (Demand::AllOf(_) | Demand::AnyOf(_) | Demand::OneOf(_) | Demand::Not(_), _) => {
+                (Constraint::AtLeast(..) | Constraint::AtMost(..), _) => {
+                    self.count(demand, path, value)
+                }
+                (
+                    Constraint::AllOf(_)
+                    | Constraint::AnyOf(_)
+                    | Constraint::OneOf(_)
+                    | Constraint::Not(_),
+                    _,
+                ) => {
                     self.logic(demand, path, value);
                 }
                 (_, Value::String(text)) => self.text(demand, path, value, text),
                 (_, Value::Number(_)) => self.number(demand, path, value),
                 (_, Value::Object(map)) => self.names(node, demand, path, map),
-                (Demand::Unique(keys), Value::Array(items)) => self.unique(keys, path, items, old),
+                (Constraint::Unique(keys), Value::Array(items)) => {
+                    self.unique(keys, path, items, old)
+                }
                 _ => {}
             }
         }
@@ -133,7 +143,7 @@ impl Check<'_> {
     fn items(&mut self, node: &Node, path: &Path<'_>, items: &[Value], old: Option<&Value>) {
         let Some(each) = &node.items else { return };
         let keys = node.demands.iter().find_map(|demand| match demand {
-            Demand::Unique(keys) if !keys.is_empty() => Some(keys),
+            Constraint::Unique(keys) if !keys.is_empty() => Some(keys),
             _ => None,
         });
         let past = keys.zip(old.and_then(Value::as_array)).map(|(keys, old)| {
@@ -179,39 +189,40 @@ impl Check<'_> {
         }
     }
 
-    fn count(&mut self, demand: &Demand, path: &Path<'_>, value: &Value) {
-        let (Demand::AtLeast(counted, bound) | Demand::AtMost(counted, bound)) = *demand else {
+    fn count(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value) {
+        let (Constraint::AtLeast(counted, bound) | Constraint::AtMost(counted, bound)) = *demand
+        else {
             return;
         };
         let goes_on = self.spend(value.as_str().map_or(0, str::len) / 256);
         let Some(count) = goes_on.then(|| counted.of(value)).flatten() else { return };
-        let is_most = matches!(demand, Demand::AtMost(..));
+        let is_most = matches!(demand, Constraint::AtMost(..));
         match counted {
             _ if count == bound || (count < bound) == is_most => {}
-            Counted::Length if is_most => {
+            SizeKind::Length if is_most => {
                 let unit = if bound == 1 { "byte" } else { "bytes" };
                 self.fault(|it| it.too_long(path, &format!("may not be more than {bound} {unit}")));
             }
             _ if is_most => self.fault(|report| report.too_many(named(path), count, bound)),
-            Counted::Length => {
+            SizeKind::Length => {
                 self.invalid(path, value, || format!("should be at least {bound} chars long"));
             }
-            Counted::Items => {
+            SizeKind::Items => {
                 self.invalid(path, &count.into(), || format!("should have at least {bound} items"));
             }
-            Counted::Properties => {
+            SizeKind::Properties => {
                 let what = || format!("should have at least {bound} properties");
                 self.invalid(path, &count.into(), what);
             }
         }
     }
 
-    fn text(&mut self, demand: &Demand, path: &Path<'_>, value: &Value, text: &str) {
+    fn text(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value, text: &str) {
         match demand {
-            Demand::Format(name, test) if self.spend(text.len() / 8) && !test(text) => {
+            Constraint::Format(name, test) if self.spend(text.len() / 8) && !test(text) => {
                 self.mistyped(path, name, value);
             }
-            Demand::Pattern(pattern) => {
+            Constraint::Pattern(pattern) => {
                 let regex = pattern.compiled().ok();
                 // A large expression is in many states at once.
                 let states = 1 + regex.map_or(0, |regex| regex.memory_usage() >> 16);
@@ -225,15 +236,19 @@ impl Check<'_> {
         }
     }
 
-    fn number(&mut self, demand: &Demand, path: &Path<'_>, value: &Value) {
+    fn number(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value) {
         let given = value.as_f64().unwrap_or_default();
         let (what, bound) = match *demand {
-            Demand::Minimum(bound, true) if given <= bound => ("greater than", bound),
-            Demand::Minimum(bound, false) if given < bound => ("greater than or equal to", bound),
-            Demand::Maximum(bound, true) if given >= bound => ("less than", bound),
-            Demand::Maximum(bound, false) if given > bound => ("less than or equal to", bound),
-            Demand::MultipleOf(factor) if !is_multiple(value, factor) => ("a multiple of", factor),
-            Demand::Int32 if value.as_i64().is_some_and(|it| i32::try_from(it).is_err()) => {
+            Constraint::Minimum(bound, true) if given <= bound => ("greater than", bound),
+            Constraint::Minimum(bound, false) if given < bound => {
+                ("greater than or equal to", bound)
+            }
+            Constraint::Maximum(bound, true) if given >= bound => ("less than", bound),
+            Constraint::Maximum(bound, false) if given > bound => ("less than or equal to", bound),
+            Constraint::MultipleOf(factor) if !is_multiple(value, factor) => {
+                ("a multiple of", factor)
+            }
+            Constraint::Int32 if value.as_i64().is_some_and(|it| i32::try_from(it).is_err()) => {
                 return self.mistyped(path, "int32", value);
             }
             _ => return,
@@ -241,14 +256,20 @@ impl Check<'_> {
         self.invalid(path, value, || format!("should be {what} {bound}"));
     }
 
-    fn names(&mut self, node: &Node, demand: &Demand, path: &Path<'_>, map: &Map<String, Value>) {
+    fn names(
+        &mut self,
+        node: &Node,
+        demand: &Constraint,
+        path: &Path<'_>,
+        map: &Map<String, Value>,
+    ) {
         match demand {
-            Demand::Required(names) if self.spend(names.len()) => {
+            Constraint::Required(names) if self.spend(names.len()) => {
                 for name in names.iter().filter(|name| !map.contains_key(&***name)) {
                     self.fault(|report| report.required(&path.child(name), ""));
                 }
             }
-            Demand::Closed => {
+            Constraint::Closed => {
                 for name in map.keys().filter(|name| node.property(name).is_none()) {
                     let what = || "is a forbidden property".to_owned();
                     self.invalid(&path.child(name), &name.as_str().into(), what);
@@ -258,17 +279,17 @@ impl Check<'_> {
         }
     }
 
-    fn logic(&mut self, demand: &Demand, path: &Path<'_>, value: &Value) {
+    fn logic(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value) {
         let mut fits = |node: &&Node| self.fits(node, path, value);
         // What is wrong, and the schemas that say more of it.
         let (what, telling): (String, &[Node]) = match demand {
-            Demand::AllOf(all) if !all.iter().all(|node| fits(&node)) => {
+            Constraint::AllOf(all) if !all.iter().all(|node| fits(&node)) => {
                 ("must validate all the schemas (allOf)".to_owned(), all)
             }
-            Demand::AnyOf(all) if !all.iter().any(|node| fits(&node)) => {
+            Constraint::AnyOf(all) if !all.iter().any(|node| fits(&node)) => {
                 ("must validate at least one schema (anyOf)".to_owned(), &all[..1])
             }
-            Demand::OneOf(all) => {
+            Constraint::OneOf(all) => {
                 let what = "must validate one and only one schema (oneOf). Found";
                 match all.iter().filter(fits).count() {
                     0 => (format!("{what} none valid"), &all[..1]),
@@ -276,7 +297,7 @@ impl Check<'_> {
                     count => (format!("{what} {count} valid alternatives"), &[]),
                 }
             }
-            Demand::Not(node) if fits(&&**node) => {
+            Constraint::Not(node) if fits(&&**node) => {
                 ("must not validate the schema (not)".to_owned(), &[])
             }
             _ => return,

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Node, WEIGHT_MAX_BYTES, weight};
+use super::{Node, WEIGHT_MAX_BYTES, decoded_size};
 
 impl Node {
     /// A large default in each item of a long list would take all memory: this ends where validation refuses the object for its weight.
@@ -26,7 +26,7 @@ impl Node {
                     }
                     if !map.contains_key(&**name)
                         && let Some(default) =
-                            node.draw(weight::ITEM_BYTES + name.len(), added_bytes)
+                            node.draw(decoded_size::ITEM_BYTES + name.len(), added_bytes)
                     {
                         map.insert(name.to_string(), default);
                     }
@@ -48,7 +48,7 @@ impl Node {
     /// The default, for a place that weighs so much.
     fn draw(&self, place_bytes: usize, added_bytes: &mut usize) -> Option<Value> {
         let default = self.default.as_deref().filter(|_| *added_bytes <= WEIGHT_MAX_BYTES)?;
-        *added_bytes += place_bytes + weight::of_value(default).0;
+        *added_bytes += place_bytes + decoded_size::of_value(default).0;
         Some(default.clone())
     }
 }

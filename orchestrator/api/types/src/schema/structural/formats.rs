@@ -9,10 +9,10 @@ use jiff::civil::Date;
 use crate::names;
 
 /// Whether a text has the format.
-pub(super) type Test = fn(&str) -> bool;
+pub(super) type FormatCheck = fn(&str) -> bool;
 
 /// The test of a format; dashes in its name say nothing.
-pub(super) fn test_of(format: &str) -> Option<Test> {
+pub(super) fn test_of(format: &str) -> Option<FormatCheck> {
     Some(match format.replace('-', "").as_str() {
         "bsonobjectid" => |text| fits(text, &"x".repeat(24)),
         "byte" => |text| STANDARD.decode(text).is_ok(),

@@ -13,12 +13,17 @@ fn moved(resource: GroupResource, name: &str, mut object: Value) -> Vec<Value> {
         bytes: 64,
         ..Volume::default()
     };
-    let volumes = vec![volume("local", Sort::Local), volume("mirrored", Sort::Replicated)];
-    let (root, places) = (Root { volumes, ..Root::default() }, [("n1".into(), "m7".into())].into());
+    let volumes =
+        vec![volume("local", VolumeKind::Local), volume("mirrored", VolumeKind::Replicated)];
+    let (root, places) = (
+        BackupManifest { volumes, ..BackupManifest::default() },
+        [("n1".into(), "m7".into())].into(),
+    );
     object["metadata"]["name"] = json!(name);
     let key = ObjectKey::new(resource, "", name).storage_key();
-    let records =
-        Moving::new(&root, &places).rewrite(key, object.to_string().into()).expect("an object");
+    let records = ObjectRewriter::new(&root, &places)
+        .rewrite(key, object.to_string().into())
+        .expect("an object");
     let read = |(key, value): &(String, Bytes)| {
         let object: Value = serde_json::from_slice(value).expect("JSON");
         assert!(key.ends_with(&format!("/{}", object::name(&object))), "{key}");

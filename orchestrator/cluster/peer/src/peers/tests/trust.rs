@@ -11,7 +11,7 @@ async fn a_join_token_is_proven_in_the_place_of_the_configs() {
     new.hears(&voter.key).await;
     let me = new.peers.shared.hello().hello.machine;
     new.peers.join(voter.key.fingerprint(), me).await.expect("a place");
-    let ticket = Ticket::Token(JoinToken::new(b"secret").public().to_vec());
+    let ticket = JoinCredential::Token(JoinToken::new(b"secret").public().to_vec());
     assert_eq!(*voter.echo.tickets.lock().expect("it"), [ticket]);
 }
 

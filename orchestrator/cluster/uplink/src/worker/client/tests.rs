@@ -1,10 +1,10 @@
 use podium_api::Pipeline;
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::pipeline::Config;
-use podium_api::seams::{SystemClock, SystemIds};
-use podium_bootstrap::{ListedMember, MemberList, Place};
+use podium_bootstrap::{ListedMember, LogPosition, MemberList};
 use podium_store::{
-    EphemeralStore, EventKind, HistoryLimits, MemberId, Mirror, Operation, Revision, StoreHandle,
-    Transaction, TransactionId,
+    EphemeralStore, EventKind, HistoryLimits, MemberId, Operation, Revision, StoreHandle,
+    Transaction, TransactionId, WatchCache,
 };
 use podium_types::kind::resources;
 use podium_types::{GroupResource, object};
@@ -15,12 +15,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::super::follow::follow;
-use super::super::{NodeCertifier, NodeService, Visitor, serve};
+use super::super::watch_client::follow;
+use super::super::{AuthenticatedNode, NodeCertifier, NodeService, serve};
 use super::*;
-use crate::heartbeat::Board;
-use crate::trunk::{self, Purpose, Trunk};
-use crate::withdrawal::Progress;
+use crate::endpoint_draining::DrainProgress;
+use crate::heartbeat::HeartbeatTable;
+use crate::mux::{self, MuxConnection, SessionKind};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -90,7 +90,7 @@ impl Voter {
 
 /// These vote, each with its number for a key, and nine gets the log without a vote.
 fn members(index: u64, voters: &[u8]) -> MemberList {
-    let at = Place { term: 1, index };
+    let at = LogPosition { term: 1, index };
     let member = |key: u8| (u64::from(key), ListedMember { key: vec![key], votes: key != 9 });
     MemberList { at, members: voters.iter().copied().chain([9]).map(member).collect() }
 }
@@ -100,24 +100,24 @@ fn key(resource: GroupResource, name: &str) -> ObjectKey {
     ObjectKey::new(resource, if namespaced { "default" } else { "" }, name)
 }
 
-struct Way(Arc<Voter>);
+struct TestDialer(Arc<Voter>);
 
-impl Dial for Way {
+impl Dial for TestDialer {
     fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
         Box::pin(async {
             let mut sessions = self.0.sessions.lock().expect("it");
             let sessions = sessions.as_mut().ok_or("the cable is cut")?;
             let (here, there) = tokio::io::duplex(4096);
             let desk = self.0.desk.clone();
-            let visitor = Visitor { node: "n1".to_owned(), key: vec![1], address: None };
+            let visitor = AuthenticatedNode { node: "n1".to_owned(), key: vec![1], address: None };
             sessions.spawn(async move { drop(serve(there, &desk, &visitor).await) });
             Ok(Box::new(here) as Box<dyn Session>)
         })
     }
 }
 
-fn remote(voter: &Arc<Voter>) -> Remote {
-    Remote::new(Arc::new(Way(Arc::clone(voter))))
+fn remote(voter: &Arc<Voter>) -> RemoteClient {
+    RemoteClient::new(Arc::new(TestDialer(Arc::clone(voter))))
 }
 
 #[tokio::test]
@@ -181,9 +181,10 @@ async fn a_mirror_follows_its_share_over_cuts_without_a_gap() {
     voter.put(resources::SECRETS, "secret", json!({"kind": "Secret", "apiVersion": "v1"}));
     voter.put_pod("a", "n1", "secret");
     voter.put_pod("b", "n2", "none");
-    let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+    let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
     let mut watch = mirror.watch("", Revision::ZERO).expect("a watch");
-    let following = tokio::spawn(follow(Arc::new(Way(Arc::clone(&voter))), mirror.clone(), drop));
+    let following =
+        tokio::spawn(follow(Arc::new(TestDialer(Arc::clone(&voter))), mirror.clone(), drop));
     let seen = async |watch: &mut podium_store::Watch, count: usize| {
         let mut names = Vec::new();
         for _ in 0..count {
@@ -216,9 +217,10 @@ async fn an_object_larger_than_a_part_arrives() {
     voter.put(resources::SECRETS, "larger", secret);
     voter.put_pod("a", "n1", "large");
     voter.put_pod("b", "n1", "larger");
-    let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+    let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
     let mut watch = mirror.watch("", Revision::ZERO).expect("a watch");
-    let following = tokio::spawn(follow(Arc::new(Way(Arc::clone(&voter))), mirror.clone(), drop));
+    let following =
+        tokio::spawn(follow(Arc::new(TestDialer(Arc::clone(&voter))), mirror.clone(), drop));
     timeout(LIMIT, watch.next()).await.expect("in time").expect("an event");
     let records = mirror.local();
     for name in ["large", "larger"] {
@@ -232,10 +234,11 @@ async fn an_object_larger_than_a_part_arrives() {
 #[tokio::test]
 async fn a_node_hears_at_once_who_belongs_to_the_store_and_then_every_change() {
     let voter = Voter::new();
-    let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+    let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
     let (heard, mut told) = tokio::sync::mpsc::unbounded_channel();
-    let following =
-        follow(Arc::new(Way(Arc::clone(&voter))), mirror, move |list| drop(heard.send(list)));
+    let following = follow(Arc::new(TestDialer(Arc::clone(&voter))), mirror, move |list| {
+        drop(heard.send(list))
+    });
     let following = tokio::spawn(following);
     let mut next = async || timeout(LIMIT, told.recv()).await.expect("in time").expect("it runs");
     assert_eq!(next().await, members(1, &[1]));
@@ -244,30 +247,34 @@ async fn a_node_hears_at_once_who_belongs_to_the_store_and_then_every_change() {
     let list = next().await;
     assert_eq!((list.voters(), list.at.index), (vec![vec![2], vec![3]], 2));
     following.abort();
-    let mut session = Way(Arc::clone(&voter)).dial().await.expect("a session");
+    let mut session = TestDialer(Arc::clone(&voter)).dial().await.expect("a session");
     let asked = super::super::members(&mut session);
     assert_eq!(timeout(LIMIT, asked).await.expect("in time").expect("an answer"), list);
 }
 
 /// Lanes of a trunk to the voter.
-struct Lanes(Trunk);
+struct MuxDialer(MuxConnection);
 
-impl Lanes {
+impl MuxDialer {
     fn to(voter: &Voter) -> Arc<Self> {
         let (here, there) = tokio::io::duplex(4096);
         let desk = voter.desk.clone();
-        let progress = Progress::new("n0", watch::channel(Default::default()).1);
-        let board =
-            Board::new("n0", Default::default(), Arc::new(SystemClock::default()), progress);
-        let visitor = Visitor { node: "n1".to_owned(), key: vec![1], address: None };
-        tokio::spawn(async move { trunk::serve(there, &visitor, Some(&desk), &board).await });
-        Arc::new(Self(Trunk::start(here)))
+        let progress = DrainProgress::new("n0", watch::channel(Default::default()).1);
+        let board = HeartbeatTable::new(
+            "n0",
+            Default::default(),
+            Arc::new(SystemClock::default()),
+            progress,
+        );
+        let visitor = AuthenticatedNode { node: "n1".to_owned(), key: vec![1], address: None };
+        tokio::spawn(async move { mux::serve(there, &visitor, Some(&desk), &board).await });
+        Arc::new(Self(MuxConnection::start(here)))
     }
 }
 
-impl Dial for Lanes {
+impl Dial for MuxDialer {
     fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
-        Box::pin(async { self.0.open(Purpose::Calls) })
+        Box::pin(async { self.0.open(SessionKind::Calls) })
     }
 }
 
@@ -283,10 +290,10 @@ async fn a_worker_on_a_trunk_holds_digests_and_one_of_the_version_before_the_who
     for number in 0..300 {
         voter.put(resources::SERVICES, &number.to_string(), service(number));
     }
-    let lanes = Lanes::to(&voter);
-    let ways: [Arc<dyn Dial>; 2] = [lanes.clone(), Arc::new(Way(Arc::clone(&voter)))];
+    let lanes = MuxDialer::to(&voter);
+    let ways: [Arc<dyn Dial>; 2] = [lanes.clone(), Arc::new(TestDialer(Arc::clone(&voter)))];
     for (way, is_told_whole) in ways.into_iter().zip([false, true]) {
-        let mirror = Mirror::new(MemberId(1), HistoryLimits::default());
+        let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
         let mut watch = mirror.watch("", Revision::ZERO).expect("a watch");
         let following = tokio::spawn(follow(way, mirror.clone(), drop));
         timeout(LIMIT, watch.next()).await.expect("in time").expect("the whole");
@@ -305,17 +312,17 @@ async fn a_worker_on_a_trunk_holds_digests_and_one_of_the_version_before_the_who
         }
         following.abort();
     }
-    assert_eq!(Remote::new(lanes).lenders("web:1").await, ["n2"]);
+    assert_eq!(RemoteClient::new(lanes).lenders("web:1").await, ["n2"]);
 }
 
 /// A voter whose part the test plays: it gets each call, and the way to answer it.
-struct Played(mpsc::UnboundedSender<oneshot::Sender<Answer>>);
+struct ScriptedVoter(mpsc::UnboundedSender<oneshot::Sender<VoterResponse>>);
 
-impl Dial for Played {
+impl Dial for ScriptedVoter {
     fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
         let ((here, mut there), calls) = (tokio::io::duplex(1024), self.0.clone());
         tokio::spawn(async move {
-            while frame::hear::<Ask>(&mut there, FRAME_BYTES, LIMIT).await.is_ok() {
+            while frame::hear::<WorkerRequest>(&mut there, FRAME_BYTES, LIMIT).await.is_ok() {
                 let (answer, answered) = oneshot::channel();
                 calls.send(answer).expect("the test goes on");
                 frame::say(&mut there, &answered.await.expect("an answer"), LIMIT)
@@ -330,14 +337,16 @@ impl Dial for Played {
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_voter_is_busy_makes_one_call_at_a_time_until_none_waits() {
     let (played, mut calls) = mpsc::unbounded_channel();
-    let (remote, key) = (Remote::new(Arc::new(Played(played))), ObjectKey::of_namespace("a"));
+    let (remote, key) =
+        (RemoteClient::new(Arc::new(ScriptedVoter(played))), ObjectKey::of_namespace("a"));
     let three = || futures::future::try_join_all([0; 3].map(|_| remote.get(&key)));
-    let busy = || Answer::Refused { code: 429, reason: String::new(), message: BUSY.to_owned() };
+    let busy =
+        || VoterResponse::Refused { code: 429, reason: String::new(), message: BUSY.to_owned() };
     // The clock is paused: it moves when nothing else does.
     let mut answer_all = async |is_busy: bool| {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let waiting: Vec<_> = std::iter::from_fn(|| calls.try_recv().ok()).collect();
-        let answer = || if is_busy { busy() } else { Answer::Object(None) };
+        let answer = || if is_busy { busy() } else { VoterResponse::Object(None) };
         waiting.into_iter().filter_map(|call| call.send(answer()).ok()).count()
     };
     for (rounds, expected) in

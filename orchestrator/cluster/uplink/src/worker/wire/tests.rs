@@ -1,4 +1,4 @@
-use podium_bootstrap::{ListedMember, Place};
+use podium_bootstrap::{ListedMember, LogPosition};
 
 use super::*;
 use crate::golden::check;
@@ -9,7 +9,7 @@ fn key() -> Key {
 
 fn list() -> MemberList {
     let member = ListedMember { key: vec![9], votes: true };
-    MemberList { at: Place { term: 1, index: 300 }, members: [(5, member)].into() }
+    MemberList { at: LogPosition { term: 1, index: 300 }, members: [(5, member)].into() }
 }
 
 fn put() -> Put {
@@ -20,49 +20,53 @@ fn put() -> Put {
 #[test]
 fn what_a_node_asks_stays_as_it_is() {
     let json = || b"{}".to_vec();
-    check(&Ask::Follow, b"\x00");
-    check(&Ask::Get { key: key() }, b"\x01\x00\x04pods\x07default\x01a");
-    let create = Ask::Create { group: String::new(), resource: "pods".to_owned(), object: json() };
+    check(&WorkerRequest::Follow, b"\x00");
+    check(&WorkerRequest::Get { key: key() }, b"\x01\x00\x04pods\x07default\x01a");
+    let create =
+        WorkerRequest::Create { group: String::new(), resource: "pods".to_owned(), object: json() };
     check(&create, b"\x02\x00\x04pods\x02{}");
-    let update =
-        Ask::Update { key: key(), subresource: Some("status".to_owned()), object: json().into() };
+    let update = WorkerRequest::Update {
+        key: key(),
+        subresource: Some("status".to_owned()),
+        object: json().into(),
+    };
     check(&update, b"\x03\x00\x04pods\x07default\x01a\x01\x06status\x02{}");
-    let patch = Ask::Patch { key: key(), subresource: None, patch: json() };
+    let patch = WorkerRequest::Patch { key: key(), subresource: None, patch: json() };
     check(&patch, b"\x04\x00\x04pods\x07default\x01a\x00\x02{}");
-    let delete = Ask::Delete { key: key(), uid: "u".to_owned(), grace_seconds: Some(-1) };
+    let delete = WorkerRequest::Delete { key: key(), uid: "u".to_owned(), grace_seconds: Some(-1) };
     check(&delete, b"\x05\x00\x04pods\x07default\x01a\x01u\x01\x01");
-    check(&Ask::Certify { request: vec![1, 2] }, b"\x06\x02\x01\x02");
-    check(&Ask::Members, b"\x07");
-    check(&Ask::Lenders { image: "i".to_owned() }, b"\x09\x01i");
-    let token = Ask::Token { account: key(), request: json() };
+    check(&WorkerRequest::Certify { request: vec![1, 2] }, b"\x06\x02\x01\x02");
+    check(&WorkerRequest::Members, b"\x07");
+    check(&WorkerRequest::Lenders { image: "i".to_owned() }, b"\x09\x01i");
+    let token = WorkerRequest::Token { account: key(), request: json() };
     check(&token, b"\x08\x00\x04pods\x07default\x01a\x02{}");
 }
 
 #[test]
 fn what_a_voter_says_stays_as_it_is() {
-    check(&Answer::Object(Some(vec![7].into())), b"\x00\x01\x01\x07");
-    check(&Answer::Done { revision: 300 }, b"\x01\xac\x02");
+    check(&VoterResponse::Object(Some(vec![7].into())), b"\x00\x01\x01\x07");
+    check(&VoterResponse::Done { revision: 300 }, b"\x01\xac\x02");
     let (reason, message) = ("r".to_owned(), "m".to_owned());
-    check(&Answer::Refused { code: 404, reason, message }, b"\x02\x94\x03\x01r\x01m");
-    check(&Answer::Certified("pem".to_owned()), b"\x03\x03pem");
-    check(&Answer::Members(list()), b"\x04\x01\xac\x02\x01\x05\x01\x09\x01");
-    check(&News::Part(vec![put()]), b"\x00\x01\x01k\x01\x07\x01\x02\x03");
-    check(&Answer::Names(vec!["n".to_owned()]), b"\x05\x01\x01n");
-    check(&News::More(vec![Change::Delete("k".into())]), b"\x04\x01\x01\x01k");
-    check(&News::Packed(vec![7].into()), b"\x05\x01\x07");
-    check(&News::Pause { seconds: 30 }, b"\x06\x1e");
-    check(&News::Whole { revision: 300 }, b"\x01\xac\x02");
+    check(&VoterResponse::Refused { code: 404, reason, message }, b"\x02\x94\x03\x01r\x01m");
+    check(&VoterResponse::Certified("pem".to_owned()), b"\x03\x03pem");
+    check(&VoterResponse::Members(list()), b"\x04\x01\xac\x02\x01\x05\x01\x09\x01");
+    check(&WatchMessage::Part(vec![put()]), b"\x00\x01\x01k\x01\x07\x01\x02\x03");
+    check(&VoterResponse::Names(vec!["n".to_owned()]), b"\x05\x01\x01n");
+    check(&WatchMessage::More(vec![Change::Delete("k".into())]), b"\x04\x01\x01\x01k");
+    check(&WatchMessage::Packed(vec![7].into()), b"\x05\x01\x07");
+    check(&WatchMessage::Pause { seconds: 30 }, b"\x06\x1e");
+    check(&WatchMessage::Whole { revision: 300 }, b"\x01\xac\x02");
     let changes = vec![Change::Put(put()), Change::Delete("k".into())];
     let said = b"\x02\xac\x02\x02\x00\x01k\x01\x07\x01\x02\x03\x01\x01k";
-    check(&News::Changes { revision: 300, changes }, said);
-    check(&News::Members(list()), b"\x03\x01\xac\x02\x01\x05\x01\x09\x01");
+    check(&WatchMessage::Changes { revision: 300, changes }, said);
+    check(&WatchMessage::Members(list()), b"\x03\x01\xac\x02\x01\x05\x01\x09\x01");
 }
 
 #[test]
 fn peer_node_format_matches_its_fixtures() {
     podium_formats::Format::new("peer-node", 1)
-        .postcard::<Ask>("request")
-        .postcard::<Answer>("response")
-        .postcard::<News>("event")
+        .postcard::<WorkerRequest>("request")
+        .postcard::<VoterResponse>("response")
+        .postcard::<WatchMessage>("event")
         .check();
 }

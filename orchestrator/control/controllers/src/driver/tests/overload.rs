@@ -7,17 +7,17 @@ use crate::leader_lease;
 
 /// Has something to write and to tell about each node, or about those whose name begins with `alive`, which others live on.
 #[derive(Default)]
-struct Busy {
+struct BusyController {
     keeps_alive: bool,
     breadth: usize,
 }
 
-impl Controller for Busy {
+impl Controller for BusyController {
     fn name(&self) -> &'static str {
         "busy"
     }
 
-    fn keys_for(&self, _: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         let key = &*change.key;
         let is_own =
             key.resource == resources::NODES && key.name.starts_with("alive") == self.keeps_alive;
@@ -28,11 +28,11 @@ impl Controller for Busy {
         self.keeps_alive
     }
 
-    fn breadth(&self, _: &World, _: &ObjectKey) -> usize {
+    fn breadth(&self, _: &Cache, _: &ObjectKey) -> usize {
         self.breadth
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let (object, mut plan) = (world.object(key).expect("there"), Plan::nothing());
         let notice = object.notice("busy", Severity::Normal, "Done", String::new());
         plan.push_told(object.patch(None, json!({})), notice);
@@ -60,8 +60,9 @@ fn reported(actions: &[Action]) -> Vec<&Step> {
 
 /// With a thousand keys, and the runs of the first of them.
 fn swamped() -> (Driver, Vec<RunId>) {
-    let alive = Busy { keeps_alive: true, breadth: 0 };
-    let mut driver = Driver::new(vec![Box::new(Busy::default()), Box::new(alive)], World::new());
+    let alive = BusyController { keeps_alive: true, breadth: 0 };
+    let mut driver =
+        Driver::new(vec![Box::new(BusyController::default()), Box::new(alive)], Cache::new());
     observed(&mut driver, 0, lease(1, None));
     let events = (0..1000).map(|number| node(&format!("n{}", 1999 - number), 2)).collect();
     let started = runs(&driver.step(now(1_000), Input::Observed { events, through: 2 }));
@@ -112,8 +113,8 @@ fn who_is_behind_says_so_in_place_of_what_goes_well_and_takes_it_back_unasked() 
 
 #[test]
 fn a_key_that_goes_through_thousands_is_planned_seldom_however_often_it_is_asked_for() {
-    let broad = Busy { keeps_alive: false, breadth: 10_000 };
-    let mut driver = Driver::new(vec![Box::new(broad)], World::new());
+    let broad = BusyController { keeps_alive: false, breadth: 10_000 };
+    let mut driver = Driver::new(vec![Box::new(broad)], Cache::new());
     let mut plans = 0;
     for millis in 1..=1_000 {
         for run in runs(&observed(&mut driver, millis, node("a", millis))) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use podium_types::containment::{self, PANICKED, RESUMED, blame};
+use podium_types::panic_containment::{self, PANICKED, RESUMED, blame};
 
 use super::*;
 use crate::scheduler::{self, Scheduler};
@@ -14,7 +14,7 @@ enum Faulty {
     Scheduling,
 }
 
-fn check(world: &World, key: &ObjectKey) {
+fn check(world: &Cache, key: &ObjectKey) {
     let is_poison = world.object(key).is_some_and(|it| it.metadata.labels.contains_key("poison"));
     assert!(!is_poison, "injected");
 }
@@ -24,7 +24,7 @@ impl Controller for Faulty {
         if *self == Self::Scheduling { scheduler::NAME } else { "faulty" }
     }
 
-    fn keys_for(&self, world: &World, change: &Change) -> Vec<ObjectKey> {
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         match self {
             Self::Keys => check(world, &change.key),
             Self::Plan => {}
@@ -33,7 +33,7 @@ impl Controller for Faulty {
         Counter.keys_for(world, change)
     }
 
-    fn plan(&self, world: &World, key: &ObjectKey, now: Now) -> Plan {
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         if *self != Self::Scheduling {
             check(world, key);
             return Counter.plan(world, key, now);
@@ -81,9 +81,9 @@ fn settle(driver: &mut Driver, millis: u64, events: Vec<ObjectEvent>) -> BTreeSe
 
 #[test]
 fn panic_quarantines_one_object_until_it_changes() {
-    containment::enable();
+    panic_containment::enable();
     for faulty in [Faulty::Keys, Faulty::Plan, Faulty::Scheduling] {
-        let mut driver = Driver::new(vec![Box::new(faulty)], World::new());
+        let mut driver = Driver::new(vec![Box::new(faulty)], Cache::new());
         let seen = settle(&mut driver, 0, vec![pod("bad", "poison", 1), pod("good", "app", 2)]);
         assert_eq!(Vec::from_iter(seen), ["ReconcilePanicked bad", "patch good"]);
         assert!(settle(&mut driver, 999, Vec::new()).is_empty());
@@ -97,14 +97,14 @@ fn panic_quarantines_one_object_until_it_changes() {
 
 #[test]
 fn deletion_ends_a_quarantine() {
-    containment::enable();
+    panic_containment::enable();
     for faulty in [Faulty::Keys, Faulty::Plan, Faulty::Scheduling] {
-        let (mut world, bad) = (World::new(), pod("bad", "poison", 1));
+        let (mut world, bad) = (Cache::new(), pod("bad", "poison", 1));
         world.apply(&bad);
         let mut driver = Driver::new(vec![Box::new(faulty)], world);
         assert!(settle(&mut driver, 0, Vec::new()).contains("ReconcilePanicked bad"));
-        assert_eq!(containment::quarantined(), 1);
+        assert_eq!(panic_containment::quarantined(), 1);
         assert!(settle(&mut driver, 1, vec![ObjectEvent::delete(bad.key, 2)]).is_empty());
-        assert_eq!((containment::quarantined(), driver.next_wake()), (0, None));
+        assert_eq!((panic_containment::quarantined(), driver.next_wake()), (0, None));
     }
 }

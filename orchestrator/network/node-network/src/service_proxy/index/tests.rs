@@ -4,15 +4,15 @@ use podium_dataplane::{Endpoint, ServiceRow};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::ip_families::Families;
+use crate::ip_families::ClusterCidrs;
 use crate::service_proxy::health_check_node_port::Check;
 
 const NEAR: &str = "10.244.0.2";
 const FAR: &str = "10.244.1.2";
 
 /// Node n1 at 192.0.2.7, and what its kernel would have: rows by `address:port/protocol`.
-struct Seen {
-    catalogue: Catalogue,
+struct Fixture {
+    catalogue: ServiceIndex,
     table: BTreeMap<String, ServiceRow>,
 }
 
@@ -32,13 +32,13 @@ fn listed(endpoints: &BTreeSet<Endpoint>) -> Vec<String> {
     endpoints.iter().map(|it| it.address.to_string()).collect()
 }
 
-impl Seen {
+impl Fixture {
     fn new() -> Self {
-        let mut catalogue = Catalogue::new(ThisNode::new("n1".to_owned(), 6443));
+        let mut catalogue = ServiceIndex::new(ThisNode::new("n1".to_owned(), 6443));
         catalogue.change_here(|here| {
             here.addresses = parse(json!(["192.0.2.7", "2001:db8::7"]));
             let ranges = |range: &str| vec![range.parse().expect("a range")];
-            here.set_ranges(&Families {
+            here.set_ranges(&ClusterCidrs {
                 cluster_pods: ranges("10.244.0.0/16"),
                 node_pods: ranges("10.244.0.0/24"),
                 services: ranges("10.96.0.0/16"),
@@ -103,7 +103,7 @@ fn balanced(addresses: Value, mut spec: Value) -> Value {
 
 #[test]
 fn all_slices_of_a_service_are_behind_it_whoever_wrote_them() {
-    let mut seen = Seen::new();
+    let mut seen = Fixture::new();
     let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 80, "protocol": "SCTP"}]);
     seen.service("web", json!({"spec": {"ports": ports}}));
     for (name, address, port) in [("web-1", NEAR, 0), ("web-2", FAR, 0), ("web-3", NEAR, 1)] {
@@ -118,7 +118,7 @@ fn a_node_port_leads_from_the_nodes_address_to_all_or_to_its_own_endpoints() {
     for (policy, outside) in [("Cluster", None), ("Local", Some(vec![NEAR.to_owned()]))] {
         let spec =
             json!({"externalTrafficPolicy": policy, "ports": [{"port": 80, "nodePort": 30_080}]});
-        let seen = Seen::with_web(json!({"spec": spec}));
+        let seen = Fixture::with_web(json!({"spec": spec}));
         assert_eq!(seen.table.len(), 2);
         assert_eq!(seen.behind("192.0.2.7:30080/6"), [NEAR, FAR], "for pods and the node");
         assert_eq!(seen.table["192.0.2.7:30080/6"].outside.as_ref().map(listed), outside);
@@ -128,7 +128,7 @@ fn a_node_port_leads_from_the_nodes_address_to_all_or_to_its_own_endpoints() {
 
 #[test]
 fn the_internal_policy_holds_for_the_cluster_address_alone() {
-    let seen = Seen::with_web(
+    let seen = Fixture::with_web(
         json!({"spec": {"internalTrafficPolicy": "Local", "externalIPs": ["198.51.100.1"]}}),
     );
     assert_eq!(seen.behind("10.96.0.7:80/6"), [NEAR]);
@@ -138,7 +138,7 @@ fn the_internal_policy_holds_for_the_cluster_address_alone() {
 #[test]
 fn each_family_has_rows_and_endpoints_of_its_own() {
     let spec = json!({"clusterIPs": ["10.96.0.7", "fd00:96::7"], "ports": [{"port": 80, "nodePort": 30_080}]});
-    let mut seen = Seen::with_web(json!({"spec": spec}));
+    let mut seen = Fixture::with_web(json!({"spec": spec}));
     seen.slice("web-6", "IPv6", json!([on("fd00:244::2", "n1")]));
     for row in ["fd00:96::7:80/6", "2001:db8::7:30080/6"] {
         assert_eq!(seen.behind(row), ["fd00:244::2"]);
@@ -151,7 +151,7 @@ fn source_ranges_hold_at_a_balancers_addresses_and_a_proxys_is_left_alone() {
     let addresses = json!([{"ip": "198.51.100.1"}, {"ip": "198.51.100.2", "ipMode": "Proxy"}, {"hostname": "a.example"}]);
     let spec =
         json!({"loadBalancerSourceRanges": [" 203.0.113.9/24"], "externalIPs": ["198.51.100.3"]});
-    let seen = Seen::with_web(balanced(addresses, spec));
+    let seen = Fixture::with_web(balanced(addresses, spec));
     let rows: Vec<_> =
         seen.table.iter().map(|(name, row)| (name.as_str(), row.sources.clone())).collect();
     let allowed = BTreeSet::from(["203.0.113.0/24".parse().expect("a range")]);
@@ -170,7 +170,7 @@ fn no_service_takes_what_is_the_clusters_own() {
     let wanted =
         ["10.96.0.1", "10.244.3.4", "127.0.0.1", "169.254.169.254", "192.0.2.7", "192.0.2.8"];
     let ports = json!([{"name": "a", "port": 443}, {"name": "b", "port": 6443}]);
-    let mut seen = Seen::with_web(balanced(
+    let mut seen = Fixture::with_web(balanced(
         json!(wanted.map(|ip| json!({"ip": ip}))),
         json!({"ports": ports}),
     ));
@@ -188,7 +188,7 @@ fn of_two_that_want_an_address_the_older_has_it_until_it_goes() {
         let spec = json!({"clusterIP": cluster_ip, "externalIPs": ["198.51.100.1"]});
         json!({"metadata": {"creationTimestamp": format!("{year}-01-01T00:00:00Z")}, "spec": spec})
     };
-    let mut seen = Seen::with_web(made(2020, "10.96.0.7"));
+    let mut seen = Fixture::with_web(made(2020, "10.96.0.7"));
     seen.service("new", made(2021, "10.96.0.8"));
     seen.slice("new-1", "IPv4", json!([on("10.244.0.9", "n1")]));
     assert_eq!(seen.behind("198.51.100.1:80/6"), [NEAR, FAR]);
@@ -201,10 +201,10 @@ fn of_two_that_want_an_address_the_older_has_it_until_it_goes() {
 fn affinity_is_of_every_way_to_a_service_and_can_be_switched() {
     let ports = json!([{"port": 80, "nodePort": 30_080}]);
     let config = json!({"clientIP": {"timeoutSeconds": 60}});
-    let mut seen = Seen::with_web(
+    let mut seen = Fixture::with_web(
         json!({"spec": {"ports": ports, "sessionAffinity": "ClientIP", "sessionAffinityConfig": config}}),
     );
-    let times = |seen: &Seen| seen.table.values().map(|row| row.affinity).collect::<Vec<_>>();
+    let times = |seen: &Fixture| seen.table.values().map(|row| row.affinity).collect::<Vec<_>>();
     assert_eq!(times(&seen), [Some(Duration::from_secs(60)); 2]);
     seen.service("web", json!({"spec": {"ports": ports, "sessionAffinity": "None"}}));
     assert_eq!(times(&seen), [None; 2]);
@@ -212,7 +212,7 @@ fn affinity_is_of_every_way_to_a_service_and_can_be_switched() {
 
 #[test]
 fn hints_count_when_the_node_has_its_zone() {
-    let mut seen = Seen::with_web(json!({}));
+    let mut seen = Fixture::with_web(json!({}));
     let hinted =
         |address, zone| json!({"addresses": [address], "hints": {"forZones": [{"name": zone}]}});
     seen.slice("web-1", "IPv4", json!([hinted(NEAR, "west"), hinted(FAR, "east")]));
@@ -226,7 +226,7 @@ fn hints_count_when_the_node_has_its_zone() {
 #[test]
 fn a_balancer_is_told_to_turn_away_while_the_last_endpoint_here_still_serves() {
     let spec = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30_999});
-    let mut seen = Seen::with_web(balanced(json!([{"ip": "198.51.100.1"}]), spec));
+    let mut seen = Fixture::with_web(balanced(json!([{"ip": "198.51.100.1"}]), spec));
     assert_eq!(seen.catalogue.checks()[&id("web")], Some(Check { port: 30_999, endpoints: 1 }));
     let mut ending = on(NEAR, "n1");
     ending["conditions"] = json!({"ready": false, "serving": true, "terminating": true});
@@ -240,12 +240,12 @@ fn a_balancer_is_told_to_turn_away_while_the_last_endpoint_here_still_serves() {
 
 #[test]
 fn a_headless_service_has_no_rows() {
-    assert!(Seen::with_web(json!({"spec": {"clusterIP": "None"}})).table.is_empty());
+    assert!(Fixture::with_web(json!({"spec": {"clusterIP": "None"}})).table.is_empty());
 }
 
 #[test]
 fn kubernetes_is_this_nodes_own_api() {
-    let mut seen = Seen::new();
+    let mut seen = Fixture::new();
     seen.service("kubernetes", json!({}));
     let api = Endpoint { address: IpAddr::from([10, 244, 0, 1]), port: 6443 };
     assert_eq!(seen.table["10.96.0.7:80/6"].endpoints, [api].into());
@@ -253,7 +253,7 @@ fn kubernetes_is_this_nodes_own_api() {
 
 #[test]
 fn a_change_touches_its_own_service_and_what_is_gone_leaves_nothing_behind() {
-    let mut seen = Seen::with_web(json!({}));
+    let mut seen = Fixture::with_web(json!({}));
     seen.service("other", json!({"spec": {"clusterIP": "10.96.0.8"}}));
     assert_eq!(seen.slice("web-1", "IPv4", json!([on(FAR, "n2")])), 1);
     seen.catalogue.slice(id("web-1"), None);
@@ -272,7 +272,7 @@ fn a_change_touches_its_own_service_and_what_is_gone_leaves_nothing_behind() {
 
 #[test]
 fn a_service_has_only_so_many_ports_times_endpoints() {
-    let mut seen = Seen::new();
+    let mut seen = Fixture::new();
     let ports: Vec<_> = (1..=1001).map(|port| json!({"port": port})).collect();
     seen.service("web", json!({"spec": {"ports": ports}}));
     assert_eq!(seen.table.len(), 1001);

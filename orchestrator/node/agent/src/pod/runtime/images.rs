@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-use podium_pod_lifecycle::{ImageFacts, PodEvent, PullFailure};
+use podium_pod_lifecycle::{ImageInfo, PodEvent, PullFailure};
 use podium_types::k8s::api::core::v1::ImageVolumeSource;
 
 use super::PodRuntime;
 use crate::interface::{ImageError, PulledImage};
 use crate::pod::spec;
-use crate::volumes::image::{self as image_volumes, Pinned};
+use crate::volumes::image::{self as image_volumes, PinnedImage};
 
 impl PodRuntime {
     /// References of all images that the pod uses or is about to.
@@ -16,7 +16,8 @@ impl PodRuntime {
         let mut of_volumes = Vec::new();
         for (name, source) in image_volumes::of(&self.pod()) {
             of_volumes.extend(source.reference.clone());
-            of_volumes.extend(Pinned::read(&self.volume_folders(), name).map(|pinned| pinned.id));
+            of_volumes
+                .extend(PinnedImage::read(&self.volume_folders(), name).map(|pinned| pinned.id));
         }
         self.known(|known| {
             let asked =
@@ -67,7 +68,7 @@ impl PodRuntime {
     pub(super) async fn pin_volume_images(&self) -> Result<(), String> {
         let (pod, folders) = (self.pod(), self.volume_folders());
         for (name, source) in image_volumes::of(&pod) {
-            if Pinned::read(&folders, name).is_some() {
+            if PinnedImage::read(&folders, name).is_some() {
                 continue;
             }
             let pinned = tokio::select! {
@@ -80,7 +81,7 @@ impl PodRuntime {
         Ok(())
     }
 
-    async fn volume_image(&self, source: &ImageVolumeSource) -> Result<Pinned, String> {
+    async fn volume_image(&self, source: &ImageVolumeSource) -> Result<PinnedImage, String> {
         let reference = source.reference.as_deref().unwrap_or_default();
         let images = &self.host.env.images;
         let here =
@@ -97,11 +98,11 @@ impl PodRuntime {
             (_, Some(image)) => image,
         };
         let layers = image.layers.iter().map(|layer| layer.to_string_lossy().into_owned());
-        Ok(Pinned { id: facts_of(reference, &image).id, layers: layers.collect() })
+        Ok(PinnedImage { id: facts_of(reference, &image).id, layers: layers.collect() })
     }
 
     /// Notes what a container's next instance is made from.
-    fn take_image(&self, container: &str, requested: &str, image: PulledImage) -> ImageFacts {
+    fn take_image(&self, container: &str, requested: &str, image: PulledImage) -> ImageInfo {
         let facts = facts_of(requested, &image);
         self.known(|known| {
             known.running.image_ids.insert(container.to_owned(), facts.id.clone());
@@ -128,13 +129,13 @@ impl PodRuntime {
     }
 }
 
-fn facts_of(requested: &str, image: &PulledImage) -> ImageFacts {
+fn facts_of(requested: &str, image: &PulledImage) -> ImageInfo {
     let repository = image.reference.split('@').next().unwrap_or_default();
     let repository = match repository.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => name,
         Some(_) | None => repository,
     };
-    ImageFacts {
+    ImageInfo {
         requested: requested.to_owned(),
         name: image.reference.clone(),
         id: format!("{repository}@{}", image.digest),

@@ -10,12 +10,12 @@ use podium_types::k8s::api::core::v1::{Container, ContainerUser, LinuxContainerU
 
 use super::PodRuntime;
 use crate::container::{self, ContainerInputs, InstancePaths};
-use crate::logs::{attempts, links};
+use crate::logs::{attempts, symlinks};
 use crate::pod::spec;
 use crate::probes::{self, Target};
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, ShimError};
-use crate::{env, hooks, removal, signals, termination};
+use crate::{env, hooks, remove_dir, signals, termination_message};
 
 /// How long a signal is offered to a shim that does not answer; the lifecycle asks again.
 const SIGNAL_LIMIT: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ impl PodRuntime {
             }
         }
         if let Err(error) =
-            links::make(&self.host.config.log_dir, &self.name, &instance, &self.log(&instance))
+            symlinks::make(&self.host.config.log_dir, &self.name, &instance, &self.log(&instance))
         {
             tracing::warn!(pod = %self.name, %error, "log shippers may not find a container's log");
         }
@@ -235,7 +235,7 @@ impl PodRuntime {
         let pod = self.pod();
         let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
         let message = spec::container(&pod, &instance.container).and_then(|spec| {
-            termination::message(
+            termination_message::message(
                 &spec,
                 &paths.termination_message(),
                 &self.log(instance),
@@ -257,7 +257,7 @@ impl PodRuntime {
                     instance.attempt.saturating_sub(1),
                     std::time::SystemTime::now(),
                 );
-                removal::remove(&paths.root, &[]).map_err(|error| error.to_string())
+                remove_dir::remove(&paths.root, &[]).map_err(|error| error.to_string())
             })
             .await;
         if let Err(error) = removed {
@@ -315,7 +315,7 @@ fn stage_of(error: &ShimError, otherwise: StartStage) -> StartStage {
 
 /// Makes an instance's folders afresh: an attempt that was broken off must not leave its files to the next.
 fn make_instance_folders(paths: &InstancePaths) -> std::io::Result<()> {
-    removal::remove(&paths.root, &[]).map_err(std::io::Error::other)?;
+    remove_dir::remove(&paths.root, &[]).map_err(std::io::Error::other)?;
     fs::create_dir_all(paths.upper())?;
     fs::create_dir_all(paths.work())?;
     fs::write(paths.termination_message(), "")?;

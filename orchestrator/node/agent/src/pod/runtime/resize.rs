@@ -10,10 +10,10 @@ use podium_shim_protocol::Resources;
 use super::PodRuntime;
 use crate::container::{container_resources, pod_resources};
 use crate::pod::spec;
-use crate::usage::held_bytes;
+use crate::stats::held_bytes;
 
 /// A control group, whose it is in words, and what it is to have.
-struct Group {
+struct CgroupResize {
     path: PathBuf,
     owner: String,
     size: Resources,
@@ -22,24 +22,27 @@ struct Group {
 impl PodRuntime {
     pub(super) async fn resize(self: &Arc<Self>, instances: Vec<Instance>) -> PodEvent {
         let pod = self.pod();
-        let whole =
-            Group { path: self.group(), owner: "the pod".to_owned(), size: pod_resources(&pod) };
+        let whole = CgroupResize {
+            path: self.group(),
+            owner: "the pod".to_owned(),
+            size: pod_resources(&pod),
+        };
         let containers = instances.iter().filter_map(|instance| {
             let spec = spec::container(&pod, &instance.container)?;
-            Some(Group {
+            Some(CgroupResize {
                 path: self.group().join(instance.id()),
                 owner: format!("container {}", instance.container),
                 size: container_resources(&pod, &spec, self.host.capacity.memory_bytes),
             })
         });
-        let groups: Vec<Group> = containers.chain([whole]).collect();
+        let groups: Vec<CgroupResize> = containers.chain([whole]).collect();
         PodEvent::Resized(self.blocking(move || resize(&groups)).await)
     }
 }
 
 /// Changes nothing if a limit would kill. The pod's own group is the last, and is written first: nobody grows into its old limit.
-fn resize(groups: &[Group]) -> Result<(), String> {
-    for Group { path, owner, size } in groups {
+fn resize(groups: &[CgroupResize]) -> Result<(), String> {
+    for CgroupResize { path, owner, size } in groups {
         if let Some(limit) = size.memory_max_bytes.filter(|limit| held_bytes(path) > *limit) {
             return Err(format!("{owner} uses more memory than its new limit of {limit} bytes"));
         }
@@ -47,7 +50,7 @@ fn resize(groups: &[Group]) -> Result<(), String> {
     groups.iter().rev().try_for_each(write)
 }
 
-fn write(Group { path, owner, size }: &Group) -> Result<(), String> {
+fn write(CgroupResize { path, owner, size }: &CgroupResize) -> Result<(), String> {
     let or_max = |limit: Option<String>| Some(limit.unwrap_or_else(|| "max".to_owned()));
     let files = [
         ("cpu.weight", size.cpu_weight.map(|weight| weight.to_string())),
@@ -70,7 +73,7 @@ fn write(Group { path, owner, size }: &Group) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Group, Resources, fs, resize};
+    use super::{CgroupResize, Resources, fs, resize};
 
     #[test]
     fn limit_may_go_below_what_is_cached_and_not_below_what_is_used() {
@@ -81,7 +84,7 @@ mod tests {
             .expect("a file");
         let limit = |bytes| {
             let size = Resources { memory_max_bytes: Some(bytes), ..Resources::default() };
-            let group = |path| Group { path, owner: "it".to_owned(), size: size.clone() };
+            let group = |path| CgroupResize { path, owner: "it".to_owned(), size: size.clone() };
             resize(&[path.join("ended"), path.to_owned()].map(group))
         };
         assert_eq!(limit(400), Ok(()));

@@ -1,4 +1,4 @@
-use podium_init::recorder::{About, BOOTS, Writer, note_end};
+use podium_init::flight_recorder::{BOOTS, BootInfo, Writer, note_end};
 
 use super::*;
 
@@ -8,7 +8,8 @@ fn options(boot: i32, tail_lines: Option<u64>) -> BootLog {
 
 /// A boot in which three lines are said.
 fn record(root: &Path, boot: &str) {
-    let about = About { boot: boot.to_owned(), version: "0.2.0".to_owned(), ..About::default() };
+    let about =
+        BootInfo { boot: boot.to_owned(), version: "0.2.0".to_owned(), ..BootInfo::default() };
     let mut writer = Writer::begin(root, &about, BOOTS).expect("begun");
     for at in 1..=3 {
         let line = Line { at: Duration::from_secs(at), text: format!("{boot} {at}") };
@@ -19,7 +20,7 @@ fn record(root: &Path, boot: &str) {
 #[test]
 fn each_boot_is_shown_and_how_it_ended() {
     let folder = tempfile::tempdir().expect("a folder");
-    let read = |boot, tail| Page::read(folder.path(), true, "n1", options(boot, tail));
+    let read = |boot, tail| LogPage::read(folder.path(), true, "n1", options(boot, tail));
     record(folder.path(), "a");
     note_end(folder.path(), "a", "upgrade to 0.2.0").expect("noted");
     record(folder.path(), "b");
@@ -37,7 +38,7 @@ fn each_boot_is_shown_and_how_it_ended() {
 fn how_another_machine_ended_is_said_only_if_it_told() {
     let folder = tempfile::tempdir().expect("a folder");
     let copy = folder.path().join(COPIES).join("n2");
-    let read = |boot| Page::read(folder.path(), false, "n2", options(boot, Some(0)));
+    let read = |boot| LogPage::read(folder.path(), false, "n2", options(boot, Some(0)));
     read(0).expect_err("nothing is kept");
     record(&copy, "a");
     assert_eq!(read(0).expect("a copy").text, "");

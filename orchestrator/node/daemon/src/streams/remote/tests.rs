@@ -1,7 +1,7 @@
 use futures::future::BoxFuture;
 use podium_api::machines::MachineStreams;
 use podium_api::streams::PodStreams;
-use podium_types::kinds::metrics::summary::{Depth, Summary};
+use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use serde_json::json;
 
 use super::super::serve::serve;
@@ -125,11 +125,19 @@ impl MachineStreams for Echo {
         Box::pin(async move { Ok(json!({"hostname": machine, "rest": "x".repeat(PART_BYTES)})) })
     }
 
-    fn order<'a>(&'a self, _: &'a str, order: Order) -> BoxFuture<'a, Result<Value, Status>> {
+    fn order<'a>(
+        &'a self,
+        _: &'a str,
+        order: MachineCommand,
+    ) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move { Ok(json!(format!("{order:?}"))) })
     }
 
-    fn usage<'a>(&'a self, machine: &'a str, _: Depth) -> BoxFuture<'a, Result<Summary, Status>> {
+    fn usage<'a>(
+        &'a self,
+        machine: &'a str,
+        _: StatsDetail,
+    ) -> BoxFuture<'a, Result<Summary, Status>> {
         let mut summary = Summary::default();
         summary.node.node_name = machine.to_owned();
         summary.pods.resize_with(2000, Default::default);
@@ -318,7 +326,8 @@ async fn a_machine_tells_what_it_said_and_how_it_is() {
     assert_eq!(audit.concat(), format!("{}n2", "{}\n".repeat(PART_BYTES)).into_bytes());
     let report = machine_report(session().0, "n2").await.expect("a report");
     assert_eq!(report["hostname"], "n2");
-    let usage = super::machine_usage(session().0, "n2", Depth::Load).await.expect("in many parts");
+    let usage =
+        super::machine_usage(session().0, "n2", StatsDetail::Load).await.expect("in many parts");
     assert_eq!((&*usage.node.node_name, usage.pods.len()), ("n2", 2000));
 }
 

@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use podium_client::credentials::Credentials;
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_qemu_tests::scenario::Rig;
 use podium_qemu_tests::tools::Tool;
 use rustls::pki_types::pem::PemObject as _;
@@ -62,9 +62,9 @@ enum Login {
 
 /// The host's clock, and so much more.
 #[derive(Debug)]
-struct Ahead(Duration);
+struct OffsetClock(Duration);
 
-impl TimeProvider for Ahead {
+impl TimeProvider for OffsetClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + self.0))
     }
@@ -142,7 +142,7 @@ impl Client {
         body: &Value,
     ) -> anyhow::Result<Value> {
         let asked = || {
-            let mut session = Https::with_config(server, "127.0.0.1", self.tls(ahead)?)?
+            let mut session = HttpsClient::with_config(server, "127.0.0.1", self.tls(ahead)?)?
                 .session_within(ANSWER)?;
             let token = match &self.login {
                 Login::Token(token) => format!("Authorization: Bearer {token}\r\n"),
@@ -173,7 +173,7 @@ impl Client {
             CertificateDer::pem_slice_iter(self.roots.as_bytes()).flatten(),
         );
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_details(provider, Arc::new(Ahead(ahead)))
+        let config = ClientConfig::builder_with_details(provider, Arc::new(OffsetClock(ahead)))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots);
         Ok(match &self.login {

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
-use podium_image::newc::Node;
+use podium_image::cpio::Node;
 use podium_init::os_image;
 use podium_init::sealing::{SIGNER, sha256};
 use podium_local_cluster::ClusterOptions;

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use podium_announce::bgp::{Path, Peer, Routes, speak};
+use podium_announce::bgp::{PathAttributes, Peer, Routes, speak};
 use podium_local_cluster::process::Child;
 use tokio::sync::watch;
 
@@ -61,7 +61,7 @@ impl Bird {
 /// Between two systems by IPv4, and within one by IPv6.
 pub(super) fn takes_routes_of_both_families() -> anyhow::Result<()> {
     let (bird, runtime) = (Bird::start()?, tokio::runtime::Runtime::new()?);
-    let path = Path { communities: vec![0xfc00_0064], last_resort: false };
+    let path = PathAttributes { communities: vec![0xfc00_0064], last_resort: false };
     let addresses: [IpAddr; 2] = ["203.0.113.7".parse()?, "2001:db8::7".parse()?];
     let routes = watch::Sender::new(Routes::from(addresses.map(|it| (it, path.clone()))));
     let (report, reports) = std::sync::mpsc::channel();

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::process::Child;
-use podium_local_cluster::write_cache::Chance;
+use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario, blank};
 
 const PODS: [&str; 2] = ["db-0", "db-1"];
@@ -134,7 +134,7 @@ fn restart(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn cut_power(rig: &mut Rig) -> anyhow::Result<()> {
-    let mut chance = Chance::new(rig.cluster.seed());
+    let mut chance = Rng::new(rig.cluster.seed());
     rig.cut_power_amid_writes(&[0, 1], &mut chance)?;
     rig.cluster.power_on()?;
     rig.wait_ready()

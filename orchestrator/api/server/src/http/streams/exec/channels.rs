@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::http::streams::multiplex::PIECE_BYTES;
-use crate::http::streams::websocket::{self, Heard, Letters, Socket};
+use crate::http::streams::websocket::{self, ChannelEncoding, ClientMessage, Socket};
 use crate::streams::{ExecRequest, ExecSession, Reader, TerminalSize, Writer};
 
 use super::{ending, size_of};
@@ -33,7 +33,7 @@ const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
-fn message(letters: Letters, channel: u8, bytes: &[u8]) -> Message {
+fn message(letters: ChannelEncoding, channel: u8, bytes: &[u8]) -> Message {
     letters.write([&[channel], bytes].concat())
 }
 
@@ -49,7 +49,7 @@ pub(super) fn first(wanted: &ExecRequest) -> u8 {
 
 /// Moves bytes both ways until the program has ended, or the client is gone.
 pub(super) async fn carry(socket: Socket, session: ExecSession, first: u8, protocol: &'static str) {
-    let letters = Letters::of(protocol);
+    let letters = ChannelEncoding::of(protocol);
     let (mut sink, stream) = socket.split();
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
     let output = async move {
@@ -72,7 +72,7 @@ pub(super) async fn carry(socket: Socket, session: ExecSession, first: u8, proto
 /// Sends both outputs until they end; `None` if the client is gone.
 async fn send_output(
     mut sink: SplitSink<Socket, Message>,
-    letters: Letters,
+    letters: ChannelEncoding,
     mut stdout: Option<Reader>,
     mut stderr: Option<Reader>,
 ) -> Option<SplitSink<Socket, Message>> {
@@ -104,15 +104,15 @@ async fn piece(reader: &mut Option<Reader>, buffer: &mut BytesMut) -> bool {
 /// Passes on what the client sends, until it is gone. The end of its input does not end the program.
 async fn take_input(
     mut stream: SplitStream<Socket>,
-    letters: Letters,
+    letters: ChannelEncoding,
     mut stdin: Option<Writer>,
     resize: Option<mpsc::UnboundedSender<TerminalSize>>,
 ) {
     while let Some(Ok(message)) = stream.next().await {
         let bytes = match message.into() {
-            Heard::Bytes(bytes) => bytes,
-            Heard::Nothing => continue,
-            Heard::End => return,
+            ClientMessage::Bytes(bytes) => bytes,
+            ClientMessage::Nothing => continue,
+            ClientMessage::End => return,
         };
         match letters.read(&bytes) {
             Some((STDIN, data)) => write(&mut stdin, &data).await,

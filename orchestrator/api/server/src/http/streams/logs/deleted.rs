@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::options;
-use crate::http::reply::{self, Reply};
-use crate::http::{Context, Server};
+use crate::http::response::{self, Reply};
+use crate::http::{RequestContext, Server};
 use crate::pipeline::Target;
 use crate::status::Status;
 use crate::streams::LogOptions;
@@ -31,7 +31,7 @@ impl Server {
     /// For somebody who may read the log of a pod of this name.
     pub(in crate::http) async fn deleted_log(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         target: &Target<'_>,
     ) -> Result<Reply, Status> {
         let container = context.query.get("container").unwrap_or_default().to_owned();
@@ -45,8 +45,8 @@ impl Server {
         if let Some((_, pod)) = answers.iter().flatten().flatten().max_by_key(|(time, _)| *time) {
             // Any node can claim to have it, so the reader is told whose word this is.
             let source = format!("this is the log that node {} has", pod["spec"]["nodeName"]);
-            let mut reply = reply::text_stream(self.streams.logs(pod, options).await?);
-            reply::warn(&mut reply, &[source]);
+            let mut reply = response::text_stream(self.streams.logs(pod, options).await?);
+            response::warn(&mut reply, &[source]);
             return Ok(reply);
         }
         let refusal = answers.into_iter().filter_map(Result::err).min_by_key(|it| it.code);

@@ -9,8 +9,8 @@ use futures::{SinkExt as _, StreamExt as _, future};
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::http::streams::multiplex::{self, Input, Output, Part};
-use crate::http::streams::websocket::{self, Heard, Letters, Socket};
+use crate::http::streams::multiplex::{self, Input, Output, StreamChunk};
+use crate::http::streams::websocket::{self, ChannelEncoding, ClientMessage, Socket};
 
 use super::Target;
 
@@ -18,7 +18,12 @@ use super::Target;
 const MESSAGES_WAITING: usize = 8;
 
 /// Serves a client until it is gone, or until all its connections have ended.
-pub(super) async fn serve(socket: Socket, ports: &[u16], target: &Target, letters: Letters) {
+pub(super) async fn serve(
+    socket: Socket,
+    ports: &[u16],
+    target: &Target,
+    letters: ChannelEncoding,
+) {
     let (sink, stream) = socket.split();
     let (messages, waiting) = mpsc::channel(MESSAGES_WAITING);
     let (inputs, connections): (Vec<_>, Vec<_>) = (0_u32..)
@@ -56,7 +61,7 @@ fn message(channel: u32, bytes: &[u8], _: bool) -> Bytes {
 async fn send(
     mut sink: SplitSink<Socket, Message>,
     mut waiting: mpsc::Receiver<Bytes>,
-    letters: Letters,
+    letters: ChannelEncoding,
 ) {
     while let Some(message) = waiting.recv().await {
         if sink.send(letters.write(message)).await.is_err() {
@@ -67,18 +72,22 @@ async fn send(
 }
 
 /// Passes on what the client sends, until it is gone.
-async fn take(mut stream: SplitStream<Socket>, inputs: &[mpsc::Sender<Part>], letters: Letters) {
+async fn take(
+    mut stream: SplitStream<Socket>,
+    inputs: &[mpsc::Sender<StreamChunk>],
+    letters: ChannelEncoding,
+) {
     while let Some(Ok(message)) = stream.next().await {
         let bytes = match message.into() {
-            Heard::Bytes(bytes) => bytes,
-            Heard::Nothing => continue,
-            Heard::End => return,
+            ClientMessage::Bytes(bytes) => bytes,
+            ClientMessage::Nothing => continue,
+            ClientMessage::End => return,
         };
         let Some((channel, bytes)) = letters.read(&bytes) else { continue };
         // Clients say nothing on channels for errors.
         if let Some(parts) = inputs.get(usize::from(channel / 2)).filter(|_| channel % 2 == 0) {
             // A connection that has ended takes nothing.
-            let _ = parts.send(Part::Data(bytes)).await;
+            let _ = parts.send(StreamChunk::Data(bytes)).await;
         }
     }
 }

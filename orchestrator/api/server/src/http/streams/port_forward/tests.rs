@@ -7,9 +7,9 @@ use crate::http::streams::spdy::client::{Encoder, hear, send};
 use super::*;
 
 /// A pod that says its port and repeats what it hears, except at port 81, where nobody listens.
-struct Repeating;
+struct EchoPod;
 
-impl PodStreams for Repeating {
+impl PodStreams for EchoPod {
     fn connect<'a>(&'a self, _: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
             if port == 81 {
@@ -32,7 +32,8 @@ impl PodStreams for Repeating {
 async fn a_pair_of_streams_is_a_connection_and_errors_are_kubelets() {
     let (mut client, server) = duplex(1024);
     let pod = json!({"metadata": {"name": "p", "uid": "u"}});
-    let served = tokio::spawn(pairs::serve(server, Target { streams: Arc::new(Repeating), pod }));
+    let served =
+        tokio::spawn(spdy_streams::serve(server, Target { streams: Arc::new(EchoPod), pod }));
     let mut encoder = Encoder::default();
     // As kubectl opens them: the errors first, which it ends at once.
     for (stream, port, request) in [(1, "80", "0"), (5, "81", "1"), (9, "82", "2")] {

@@ -21,15 +21,15 @@ use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::time::timeout;
 
 use crate::authentication::bearer_token::TOKEN_PROTOCOL;
-use crate::http::connection::clients::Memory;
-use crate::http::forms::compress::COMPRESSOR_BYTES;
-use crate::http::reply::Reply;
+use crate::http::connection::clients::MemoryPermit;
+use crate::http::content::compress::COMPRESSOR_BYTES;
+use crate::http::response::Reply;
 use crate::http::streams::websocket::has_word;
 use crate::status::Status;
 use crate::streams::{Connection, PodStreams};
 
-use super::links::Links;
-use super::{Door, page, tls};
+use super::link_rewrite::LinkRewriter;
+use super::{PodPort, html_rewrite, tls};
 
 /// For TLS with a pod, which answers from the same cluster.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
@@ -56,14 +56,14 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
 /// How a request came here, and what is asked at its end.
-pub(in crate::http) struct Way<'a> {
+pub(in crate::http) struct ProxyRoute<'a> {
     /// The path up to the proxy.
     pub(in crate::http) front: String,
     /// What is behind it.
     pub(in crate::http) rest: &'a str,
     /// Where the client is.
     pub(in crate::http) client: Option<IpAddr>,
-    pub(in crate::http) memory: &'a Memory,
+    pub(in crate::http) memory: &'a MemoryPermit,
 }
 
 /// Whether a request asks for another protocol.
@@ -74,15 +74,15 @@ pub(super) fn upgrades(headers: &HeaderMap) -> bool {
 /// Asks a pod, and gives its answer on.
 pub(super) async fn pass_on(
     streams: &dyn PodStreams,
-    door: Door,
-    way: Way<'_>,
+    door: PodPort,
+    way: ProxyRoute<'_>,
     mut request: Request<Incoming>,
 ) -> Result<Reply, Status> {
     let reached = streams.reach(&door.pod, door.port).await;
     let connection = reached.map_err(|status| unreachable(&status.message))?;
     let client = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
     let request = outgoing(request, &way, client.is_some())?;
-    let links = Links::new(way.front, [own_name(request.headers()), own_address(&door)]);
+    let links = LinkRewriter::new(way.front, [own_name(request.headers()), own_address(&door)]);
     let stream = tokio::io::join(connection.reader, connection.writer);
     let answered = if door.tls {
         let secured = timeout(HANDSHAKE_LIMIT, tls::connect(stream)).await;
@@ -101,7 +101,7 @@ pub(super) async fn pass_on(
 /// Asks an API server that has been reached, with what `add` makes of the headers, and gives its answer on as it is.
 pub(in crate::http) async fn relay(
     connection: Connection,
-    way: &Way<'_>,
+    way: &ProxyRoute<'_>,
     mut request: Request<Incoming>,
     add: impl FnOnce(&mut HeaderMap) -> Result<(), Status>,
 ) -> Result<Reply, Status> {
@@ -155,7 +155,7 @@ async fn join(client: OnUpgrade, pod: OnUpgrade) {
 /// The request as the pod gets it.
 fn outgoing(
     request: Request<Incoming>,
-    way: &Way<'_>,
+    way: &ProxyRoute<'_>,
     upgrades: bool,
 ) -> Result<Request<Incoming>, Status> {
     let (parts, body) = request.into_parts();
@@ -242,13 +242,13 @@ fn own_name(headers: &HeaderMap) -> String {
 }
 
 /// What a pod may call itself.
-fn own_address(door: &Door) -> String {
+fn own_address(door: &PodPort) -> String {
     let address = str_at(&door.pod, &["status", "podIP"]).unwrap_or_default();
     format!("{address}:{}", door.port)
 }
 
 /// The answer as the client gets it: its links lead here again.
-fn incoming(response: Response<Incoming>, links: Links, memory: &Memory) -> Reply {
+fn incoming(response: Response<Incoming>, links: LinkRewriter, memory: &MemoryPermit) -> Reply {
     let (mut parts, body) = response.into_parts();
     leave_hop(&mut parts.headers);
     for name in ABOUT_ORIGINS {
@@ -267,19 +267,21 @@ fn incoming(response: Response<Incoming>, links: Links, memory: &Memory) -> Repl
     };
     // It becomes longer.
     parts.headers.remove(CONTENT_LENGTH);
-    Response::from_parts(parts, page::rewritten(body, links, coding))
+    Response::from_parts(parts, html_rewrite::rewritten(body, links, coding))
 }
 
 /// How a page is compressed; `None` if it is none, or cannot be read.
-fn coding(headers: &HeaderMap, memory: &Memory) -> Option<page::Coding> {
+fn coding(headers: &HeaderMap, memory: &MemoryPermit) -> Option<html_rewrite::ContentEncoding> {
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let media_type = text(CONTENT_TYPE)?.split(';').next()?.trim();
     if !media_type.eq_ignore_ascii_case("text/html") {
         return None;
     }
     match text(CONTENT_ENCODING) {
-        None | Some("identity") => Some(page::Coding::Plain),
-        Some("gzip") if memory.grow(COMPRESSOR_BYTES) => Some(page::Coding::gzip()),
+        None | Some("identity") => Some(html_rewrite::ContentEncoding::Plain),
+        Some("gzip") if memory.grow(COMPRESSOR_BYTES) => {
+            Some(html_rewrite::ContentEncoding::gzip())
+        }
         Some(_) => None,
     }
 }

@@ -5,24 +5,24 @@
 use http::{Method, Request};
 use hyper::body::Incoming;
 use podium_types::kind::resources;
-use podium_types::kinds::metrics::summary::Depth;
+use podium_types::kinds::metrics::summary::StatsDetail;
 use podium_types::object::str_at;
 use serde_json::json;
 
 use crate::authentication::User;
-use crate::http::forms::compress;
-use crate::http::forms::negotiate::{Encoding, Form, Shape};
-use crate::http::forms::shape::{Include, View};
-use crate::http::pages::prometheus;
-use crate::http::reply::{self, Reply};
+use crate::http::content::compress;
+use crate::http::content::negotiate::{Encoding, Representation, ResponseFormat};
+use crate::http::content::transform::{Include, View};
+use crate::http::non_resource::prometheus;
+use crate::http::response::{self, Reply};
 use crate::http::streams::pod::container;
-use crate::http::{Context, Server, metrics};
-use crate::machines::MetricsPage;
+use crate::http::{RequestContext, Server, resource_metrics};
+use crate::machines::MetricsEndpoint;
 use crate::pipeline::{ListOptions, Target};
 use crate::query::decode;
 use crate::status::Status;
 
-use super::Called;
+use super::ProxyTarget;
 
 /// Kubelet's.
 const PORT: &str = "10250";
@@ -31,7 +31,7 @@ const LOG: &str = "machine.log";
 const SERVED: &str = "/containerLogs/NAMESPACE/POD/CONTAINER, /healthz, /logs/, /metrics, /metrics/cadvisor, /metrics/dns, /metrics/gateway, /metrics/node, /metrics/resource, /pods and /stats/summary";
 
 /// Refuses other ports than that of a node's agent.
-pub(super) fn check_port(called: &Called<'_>) -> Result<(), Status> {
+pub(super) fn check_port(called: &ProxyTarget<'_>) -> Result<(), Status> {
     if matches!(called.port, "" | PORT) {
         return Ok(());
     }
@@ -40,13 +40,13 @@ pub(super) fn check_port(called: &Called<'_>) -> Result<(), Status> {
 }
 
 /// The page that a path of a node names.
-fn page(path: &str) -> Option<MetricsPage> {
+fn page(path: &str) -> Option<MetricsEndpoint> {
     match path {
-        "/metrics" => Some(MetricsPage::Agent),
-        "/metrics/cadvisor" => Some(MetricsPage::Containers),
-        "/metrics/node" => Some(MetricsPage::Machine),
-        "/metrics/dns" => Some(MetricsPage::Names),
-        "/metrics/gateway" => Some(MetricsPage::Gateway),
+        "/metrics" => Some(MetricsEndpoint::Agent),
+        "/metrics/cadvisor" => Some(MetricsEndpoint::Containers),
+        "/metrics/node" => Some(MetricsEndpoint::Machine),
+        "/metrics/dns" => Some(MetricsEndpoint::Names),
+        "/metrics/gateway" => Some(MetricsEndpoint::Gateway),
         _ => None,
     }
 }
@@ -59,7 +59,7 @@ pub(super) fn is_metrics(path: &str) -> bool {
 impl Server {
     pub(super) async fn ask_node(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         node: &str,
         path: &str,
         request: Request<Incoming>,
@@ -68,7 +68,7 @@ impl Server {
             return Err(Status::method_not_allowed_on_path());
         }
         if let Some(page) = page(path) {
-            let text = reply::text_stream(self.reached_machines()?.metrics(node, page).await?);
+            let text = response::text_stream(self.reached_machines()?.metrics(node, page).await?);
             return Ok(compress::fit(prometheus::marked(text), context.headers, context.memory));
         }
         let parts = path.split('/').filter(|part| !part.is_empty());
@@ -76,20 +76,20 @@ impl Server {
         match parts.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
             ["healthz"] | ["healthz", "ping"] => {
                 self.reached_machines()?.report(node).await?;
-                Ok(reply::text(200, "ok"))
+                Ok(response::text(200, "ok"))
             }
             ["stats", "summary"] => {
                 let depth = if context.query.flag("only_cpu_and_memory") {
-                    Depth::Load
+                    StatsDetail::Load
                 } else {
-                    Depth::All
+                    StatsDetail::All
                 };
-                Ok(reply::json(&json!(self.reached_machines()?.usage(node, depth).await?)))
+                Ok(response::json(&json!(self.reached_machines()?.usage(node, depth).await?)))
             }
             ["metrics", "resource"] => {
-                let summary = self.reached_machines()?.usage(node, Depth::Load).await?;
+                let summary = self.reached_machines()?.usage(node, StatsDetail::Load).await?;
                 let form = http::HeaderValue::from_static(podium_telemetry::CONTENT_TYPE);
-                Ok(reply::bytes(form, metrics::text::resource(&summary)))
+                Ok(response::bytes(form, resource_metrics::text::resource(&summary)))
             }
             ["pods"] => self.pods_of(node).await,
             ["containerLogs", namespace, pod, name] => {
@@ -104,11 +104,12 @@ impl Server {
             ["logs"] => {
                 let page = format!("<pre>\n<a href=\"{LOG}\">{LOG}</a>\n</pre>\n");
                 let html = http::HeaderValue::from_static("text/html; charset=utf-8");
-                Ok(reply::bytes(html, page))
+                Ok(response::bytes(html, page))
             }
             ["logs", "gateway.log"] => {
-                let lines = self.reached_machines()?.metrics(node, MetricsPage::GatewayLog).await?;
-                Ok(reply::text_stream(lines))
+                let lines =
+                    self.reached_machines()?.metrics(node, MetricsEndpoint::GatewayLog).await?;
+                Ok(response::text_stream(lines))
             }
             ["logs", LOG] => self.machine_log(context, node).await,
             _ => Err(Status::nothing_there(format!(
@@ -126,7 +127,7 @@ impl Server {
         };
         let listing = self.pipeline.list(&User::system("node-proxy"), &pods, &options).await?;
         let view = View {
-            form: Form { shape: Shape::Whole, encoding: Encoding::Json },
+            form: ResponseFormat { shape: Representation::Whole, encoding: Encoding::Json },
             include: Include::Nothing,
             now: self.pipeline.now().wall,
         };

@@ -60,11 +60,11 @@ pub(super) struct Decoder {
     pub(super) bytes: BytesMut,
     headers: HeaderReader,
     /// The data frame that is being read.
-    data: Option<Rest>,
+    data: Option<PartialData>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Rest {
+struct PartialData {
     stream: u32,
     length: usize,
     last: bool,
@@ -85,7 +85,7 @@ impl Decoder {
             if word & CONTROL == 0 {
                 self.bytes.advance(8);
                 if length > 0 {
-                    self.data = Some(Rest { stream: word, length, last });
+                    self.data = Some(PartialData { stream: word, length, last });
                     continue;
                 }
                 return Ok(Some(Frame::Data { stream: word, part: Bytes::new(), last }));
@@ -108,13 +108,13 @@ impl Decoder {
     }
 
     /// As much of a data frame as is there.
-    fn part(&mut self, rest: Rest) -> Option<Frame> {
+    fn part(&mut self, rest: PartialData) -> Option<Frame> {
         if self.bytes.is_empty() {
             return None;
         }
         let part = self.bytes.split_to(rest.length.min(self.bytes.len())).freeze();
         let length = rest.length - part.len();
-        self.data = (length > 0).then_some(Rest { length, ..rest });
+        self.data = (length > 0).then_some(PartialData { length, ..rest });
         Some(Frame::Data { stream: rest.stream, part, last: rest.last && length == 0 })
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::http::streams::multiplex::{self, Input, LINGER, Output, PIECE_BYTES, Part};
+use crate::http::streams::multiplex::{self, Input, LINGER, Output, PIECE_BYTES, StreamChunk};
 
 use super::frame::{self, Decoder, Frame, SpdyError};
 use super::headers::Headers;
@@ -73,7 +73,7 @@ struct Incoming {
     opened: mpsc::Sender<Stream>,
     frames: mpsc::Sender<Bytes>,
     places: Arc<Semaphore>,
-    streams: BTreeMap<u32, mpsc::Sender<Part>>,
+    streams: BTreeMap<u32, mpsc::Sender<StreamChunk>>,
     replied: bool,
 }
 
@@ -105,10 +105,10 @@ impl Incoming {
                 // What belongs to no stream was under way when the stream ended.
                 let Some(parts) = self.streams.get(&stream) else { return Ok(()) };
                 if !part.is_empty() {
-                    let _ = parts.send(Part::Data(part)).await;
+                    let _ = parts.send(StreamChunk::Data(part)).await;
                 }
                 if last {
-                    let _ = parts.send(Part::End).await;
+                    let _ = parts.send(StreamChunk::End).await;
                 }
             }
             Frame::Reset { stream } => drop(self.streams.remove(&stream)),
@@ -127,7 +127,7 @@ impl Incoming {
         };
         let (parts, input) = multiplex::input();
         if last {
-            let _ = parts.send(Part::End).await;
+            let _ = parts.send(StreamChunk::End).await;
         }
         self.streams.insert(stream, parts);
         self.say(frame::reply(stream, !self.replied)).await?;

@@ -63,17 +63,17 @@ pub(super) struct Schemas {
 
 /// Where in the skeleton a schema stands.
 #[derive(Clone, Copy)]
-struct Place {
+struct SchemaPosition {
     /// As messages say it.
     name: &'static str,
     /// In what every object has: of the whole object, or of one in it.
-    in_head: Option<Head>,
+    in_head: Option<ObjectRoot>,
     /// Whether it is known what the value was before a change.
     has_past: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Head {
+enum ObjectRoot {
     Own,
     Embedded,
 }
@@ -93,10 +93,10 @@ impl Schemas {
         }
         root(report, path, schema, has_status);
         named_in_skeleton(report, (path, schema), (path, schema));
-        self.skeleton(report, path, schema, Place { name: ROOT, in_head: None, has_past: true });
+        self.skeleton(report, path, schema, SchemaPosition { name: ROOT, in_head: None, has_past: true });
     }
 
-    fn skeleton(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value, place: Place) {
+    fn skeleton(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value, place: SchemaPosition) {
         let before = report.count();
         if before >= CAUSES_MAX {
             return;
@@ -115,18 +115,18 @@ impl Schemas {
             }
             _ => self.nested(report, path, nested),
         });
-        let field = Place { name: "for specified object fields", ..place };
+        let field = SchemaPosition { name: "for specified object fields", ..place };
         for (name, below) in entries(schema, "properties") {
             let in_head = match HEAD.contains(&name) {
-                true if place.name == ROOT => Some(Head::Own),
-                true if schema[EMBEDDED] == true => Some(Head::Embedded),
+                true if place.name == ROOT => Some(ObjectRoot::Own),
+                true if schema[EMBEDDED] == true => Some(ObjectRoot::Embedded),
                 _ => place.in_head,
             };
             self.skeleton(
                 report,
                 &path.child("properties").key(name),
                 below,
-                Place { in_head, ..field },
+                SchemaPosition { in_head, ..field },
             );
         }
         if let below @ Value::Object(_) = &schema["additionalProperties"] {
@@ -134,7 +134,7 @@ impl Schemas {
         }
         if let below @ Value::Object(_) = &schema["items"] {
             let has_past = place.has_past && schema[LIST_TYPE] == "map";
-            let item = Place { name: "for specified array items", has_past, ..place };
+            let item = SchemaPosition { name: "for specified array items", has_past, ..place };
             self.skeleton(report, &path.child("items"), below, item);
         }
         if report.count() == before && self.pattern_bytes <= PATTERNS_BYTES {
@@ -216,10 +216,10 @@ impl Schemas {
         report: &mut Report,
         path: &Path<'_>,
         schema: &Value,
-        place: Place,
+        place: SchemaPosition,
     ) {
         let Some(default) = schema.get("default").map(plain) else { return };
-        if place.in_head == Some(Head::Own) {
+        if place.in_head == Some(ObjectRoot::Own) {
             return report
                 .forbidden(path, "must not be set in top-level apiVersion, kind or metadata");
         }
@@ -315,7 +315,7 @@ fn root(report: &mut Report, path: &Path<'_>, schema: &Value, has_status: bool) 
     }
 }
 
-fn types(report: &mut Report, path: &Path<'_>, schema: &Value, place: Place) {
+fn types(report: &mut Report, path: &Path<'_>, schema: &Value, place: SchemaPosition) {
     let is_embedded = says(schema, EMBEDDED);
     if is_embedded {
         must_be(report, path, schema, "object", &format!("if {EMBEDDED} is true"));

@@ -1,6 +1,6 @@
 use serde_json::{Value, json};
 
-use crate::custom::tests::{crd, lines};
+use crate::crd::tests::{crd, lines};
 use crate::resource::of;
 use crate::schema::{FieldValidation, check};
 use crate::{strategy, validation};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::schema::{Schemas, resolve};
-use crate::custom::columns::{FORMATS, TYPES};
-use crate::custom::schema_of;
+use crate::crd::columns::{FORMATS, TYPES};
+use crate::crd::schema_of;
 use crate::kinds::admissionregistration::matching;
 use crate::object::{self, list_at};
 use crate::schema::structural::is_bounded;

@@ -1,6 +1,6 @@
 //! Pods, and templates of pods.
 
-mod claims;
+mod pvcs;
 mod container;
 mod environment;
 pub(super) mod ephemeral;
@@ -45,7 +45,7 @@ pub(crate) fn template(report: &mut Report, path: &Path<'_>, template: &Value) {
 fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let volumes = volume::volumes(report, &path.child("volumes"), spec);
     container::containers(report, path, spec, &volumes);
-    claims::devices(report, path, spec);
+    pvcs::devices(report, path, spec);
     report.one_of(
         &path.child("restartPolicy"),
         &spec["restartPolicy"],

@@ -25,7 +25,7 @@ pub fn check_record(
     let is_ordered = |id: &CopyId| old.spec.copy(*id).is_some();
     let named = ids.len() == new.copies.len() && ids.iter().all(is_ordered);
     require(named, "can only tell of the copies that are ordered, once each")?;
-    let step = Step { old, new, me };
+    let step = Transition { old, new, me };
     step.check_writer()?;
     step.check_in_sync()?;
     old.spec.copies.iter().try_for_each(|copy| step.check_copy(copy.id))
@@ -71,13 +71,13 @@ fn require<E>(holds: bool, otherwise: E) -> Result<(), E> {
 }
 
 /// One change of the record, by the node of the copy `me`.
-struct Step<'a> {
+struct Transition<'a> {
     old: &'a ReplicatedVolume,
     new: &'a ReplicatedVolumeStatus,
     me: CopyId,
 }
 
-impl Step<'_> {
+impl Transition<'_> {
     fn takes(&self) -> bool {
         self.new.epoch != self.old.status.epoch
     }

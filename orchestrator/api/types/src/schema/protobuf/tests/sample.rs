@@ -8,12 +8,12 @@ use serde_json::{Map, Value, json};
 
 use super::MAGIC;
 use crate::kind::Kind;
-use crate::schema::tree::{Field, Other, Shape, Tree};
+use crate::schema::tree::{AlternativeType, Field, FieldType, Tree};
 use crate::time::print_micro_time;
 
 /// An object in which most fields have a value, and its body.
 pub(super) fn sample(kind: &Kind, seed: u64) -> (Value, Vec<u8>) {
-    let (mut object, content) = Dice(seed, 0).value(kind.schema.root(), 2);
+    let (mut object, content) = Generator(seed, 0).value(kind.schema.root(), 2);
     object["apiVersion"] = json!(kind.api_version());
     object["kind"] = json!(kind.name);
     let what = [bytes(1, kind.api_version()), bytes(2, &*kind.name)].concat();
@@ -40,42 +40,44 @@ fn bytes(field: u8, content: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 /// What comes next, and in how many schemas of a custom kind it stands.
-struct Dice(u64, usize);
+struct Generator(u64, usize);
 
-impl Dice {
+impl Generator {
     fn roll(&mut self) -> i32 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (self.0 >> 32) as i32
     }
 
     /// One value, never a zero, as field `at` of a message.
-    fn value(&mut self, shape: &Shape, at: u8) -> (Value, Vec<u8>) {
+    fn value(&mut self, shape: &FieldType, at: u8) -> (Value, Vec<u8>) {
         let count = i64::from(self.roll() | 1);
         let text = format!("ü{count}");
         match shape {
-            Shape::Bool => (json!(true), number(at, 1)),
-            Shape::Int32 => (json!(count), number(at, count)),
-            Shape::Int64 => (json!(count << 20), number(at, count << 20)),
-            Shape::Double => {
+            FieldType::Bool => (json!(true), number(at, 1)),
+            FieldType::Int32 => (json!(count), number(at, count)),
+            FieldType::Int64 => (json!(count << 20), number(at, count << 20)),
+            FieldType::Double => {
                 let head = varint(u64::from(at) << 3 | 1);
                 (json!(0.5), [&head[..], &0.5_f64.to_le_bytes()].concat())
             }
-            Shape::String => (json!(text), bytes(at, text)),
-            Shape::Bytes => (json!(STANDARD.encode(&text)), bytes(at, text)),
-            Shape::Time | Shape::MicroTime => {
+            FieldType::String => (json!(text), bytes(at, text)),
+            FieldType::Bytes => (json!(STANDARD.encode(&text)), bytes(at, text)),
+            FieldType::Time | FieldType::MicroTime => {
                 let time = Timestamp::from_second(count).expect("a time");
                 (json!(print_micro_time(time)), bytes(at, number(1, count)))
             }
-            Shape::Quantity => {
+            FieldType::Quantity => {
                 (json!(format!("{count}m")), bytes(at, bytes(1, format!("{count}m"))))
             }
-            Shape::IntOrString if count < 0 => (json!(count), bytes(at, number(2, count))),
-            Shape::IntOrString => (json!(text), bytes(at, [number(1, 1), bytes(3, text)].concat())),
-            Shape::Any => {
+            FieldType::IntOrString if count < 0 => (json!(count), bytes(at, number(2, count))),
+            FieldType::IntOrString => {
+                (json!(text), bytes(at, [number(1, 1), bytes(3, text)].concat()))
+            }
+            FieldType::Any => {
                 let any = json!({text: count});
                 (any.clone(), bytes(at, bytes(1, any.to_string())))
             }
-            Shape::Object(index) => {
+            FieldType::Object(index) => {
                 let ty = Tree::built_in().ty(*index);
                 let deeper = usize::from(ty.name() == "JSONSchemaProps");
                 self.1 += deeper;
@@ -83,13 +85,15 @@ impl Dice {
                 self.1 -= deeper;
                 (object, bytes(at, message))
             }
-            Shape::Either(_, Other::Bool) if count < 0 => (json!(true), bytes(at, number(1, 1))),
-            Shape::Either(index, other) => {
-                let field = if *other == Other::Bool { 2 } else { 1 };
-                let (object, message) = self.value(&Shape::Object(*index), field);
+            FieldType::Either(_, AlternativeType::Bool) if count < 0 => {
+                (json!(true), bytes(at, number(1, 1)))
+            }
+            FieldType::Either(index, other) => {
+                let field = if *other == AlternativeType::Bool { 2 } else { 1 };
+                let (object, message) = self.value(&FieldType::Object(*index), field);
                 (object, bytes(at, message))
             }
-            Shape::List(_) | Shape::Map(_) => {
+            FieldType::List(_) | FieldType::Map(_) => {
                 let (items, message) = self.field(shape, 1);
                 (items, bytes(at, message))
             }
@@ -97,14 +101,14 @@ impl Dice {
     }
 
     /// Lists and maps are their field once for each item.
-    fn field(&mut self, shape: &Shape, at: u8) -> (Value, Vec<u8>) {
+    fn field(&mut self, shape: &FieldType, at: u8) -> (Value, Vec<u8>) {
         let places = 0..=self.roll().rem_euclid(2);
         let (value, parts): (Value, Vec<Vec<u8>>) = match shape {
-            Shape::List(item) => {
+            FieldType::List(item) => {
                 let (items, parts) = places.map(|_| self.value(item, at)).unzip();
                 (Value::Array(items), parts)
             }
-            Shape::Map(item) => {
+            FieldType::Map(item) => {
                 let entry = |place: i32| {
                     let (key, (value, encoded)) = (place.to_string(), self.value(item, 2));
                     let encoded = bytes(at, [bytes(1, &key), encoded].concat());

@@ -78,7 +78,7 @@ fn said(decoder: &mut Decoder, frames: &mut Vec<Frame>) -> Result<(), SpdyError>
 }
 
 #[derive(Debug, Clone)]
-enum Say {
+enum ClientFrame {
     Open(u32, String),
     Data(u32, Vec<u8>),
     Reset(u32),
@@ -86,41 +86,44 @@ enum Say {
     Window,
 }
 
-fn sayings() -> impl Strategy<Value = Vec<Say>> {
+fn sayings() -> impl Strategy<Value = Vec<ClientFrame>> {
     let stream = 1u32..1000;
     let one = prop_oneof![
-        (stream.clone(), "[a-z0-9]{0,30}").prop_map(|(stream, value)| Say::Open(stream, value)),
+        (stream.clone(), "[a-z0-9]{0,30}")
+            .prop_map(|(stream, value)| ClientFrame::Open(stream, value)),
         (stream.clone(), prop::collection::vec(any::<u8>(), 0..300))
-            .prop_map(|(stream, bytes)| Say::Data(stream, bytes)),
-        stream.clone().prop_map(Say::Reset),
-        stream.prop_map(Say::Ping),
-        Just(Say::Window),
+            .prop_map(|(stream, bytes)| ClientFrame::Data(stream, bytes)),
+        stream.clone().prop_map(ClientFrame::Reset),
+        stream.prop_map(ClientFrame::Ping),
+        Just(ClientFrame::Window),
     ];
     prop::collection::vec(one, 0..20)
 }
 
-fn encode(sayings: &[Say]) -> (Vec<u8>, Vec<Frame>) {
+fn encode(sayings: &[ClientFrame]) -> (Vec<u8>, Vec<Frame>) {
     let (mut encoder, mut bytes, mut frames) = (Encoder::default(), Vec::new(), Vec::new());
     for say in sayings {
         match say.clone() {
-            Say::Open(stream, value) => {
+            ClientFrame::Open(stream, value) => {
                 bytes.extend(encoder.open(stream, &[("port", &value)]));
                 let headers = Headers::from([("port".to_owned(), value)]);
                 frames.push(Frame::Open { stream, headers, last: false });
             }
-            Say::Data(stream, part) => {
+            ClientFrame::Data(stream, part) => {
                 bytes.extend(data(stream, &part, true));
                 frames.push(Frame::Data { stream, part: part.into(), last: true });
             }
-            Say::Reset(stream) => {
+            ClientFrame::Reset(stream) => {
                 bytes.extend(reset(stream));
                 frames.push(Frame::Reset { stream });
             }
-            Say::Ping(id) => {
+            ClientFrame::Ping(id) => {
                 bytes.extend(ping(id));
                 frames.push(Frame::Ping(id));
             }
-            Say::Window => bytes.extend([0x80, 3, 0, 9, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 1, 0]),
+            ClientFrame::Window => {
+                bytes.extend([0x80, 3, 0, 9, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 1, 0])
+            }
         }
     }
     (bytes, frames)

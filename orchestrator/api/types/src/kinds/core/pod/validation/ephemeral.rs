@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::super::parts::said;
+use super::super::subresources::said;
 use crate::validation::{Path, Report, items, text};
 
 const LIST: &str = "ephemeralContainers";

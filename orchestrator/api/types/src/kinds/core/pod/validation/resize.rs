@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::qos;
-use crate::requirements::{Bound, amounts};
+use crate::requirements::{RequirementKind, amounts};
 use crate::validation::{Path, Report, items, text};
 
 const RESIZABLE: [&str; 2] = ["cpu", "memory"];
@@ -55,7 +55,7 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
 }
 
 fn container(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value, lasts: bool) {
-    for bound in [Bound::Limits, Bound::Requests] {
+    for bound in [RequirementKind::Limits, RequirementKind::Requests] {
         let (new, old) = (bound.of_container(new), bound.of_container(old));
         let names: BTreeSet<&String> = new.keys().chain(old.keys()).collect();
         for name in names.into_iter().filter(|name| new.get(*name) != old.get(*name)) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{claims, environment};
+use super::{pvcs, environment};
 use crate::kinds::certificates::{cluster_trust_bundle, pod_certificate_request};
 use crate::kinds::core::persistent_volume::validate_nfs;
 use crate::names;
@@ -98,9 +98,9 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
             }
         }
         "hostPath" => host_path(report, path, source),
-        "persistentVolumeClaim" => claims::named(report, path, source),
-        "ephemeral" => claims::made(report, path, source),
-        "csi" => claims::inline(report, path, source),
+        "persistentVolumeClaim" => pvcs::named(report, path, source),
+        "ephemeral" => pvcs::made(report, path, source),
+        "csi" => pvcs::inline(report, path, source),
         "nfs" => validate_nfs(report, path, source),
         "image" => {
             if text(source, "reference").is_empty() {

@@ -1,0 +1,60 @@
+//! `podium form`: a cluster of fewer machines than the config expects, because somebody says so.
+//!
+//! Machines form a cluster by themselves when as many as `cluster.expect` see each other. When some of them will not come, an
+//! operator names those that there are. All that this needs is the config that they were booted with: its token is the proof.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use clap::Args;
+use podium_init::config;
+use podium_peer::{PORT, PeerTimeouts, operator};
+use serde_json::json;
+
+use super::socket;
+use crate::{output, progress};
+
+/// Which machines.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Machine config that the machines booted with.
+    #[arg(long)]
+    config: PathBuf,
+    /// Addresses of all initial machines: `10.0.2.11` or `10.0.2.11:6444`.
+    #[arg(required = true, value_parser = socket::<PORT>)]
+    machines: Vec<SocketAddr>,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    let path = options.config.display();
+    let text = crate::config::read_text(&options.config)?;
+    let (config, _) = config::decode_stored(&text).with_context(|| path.to_string())?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let token = config.cluster.token.as_bytes();
+    let voters = config.cluster.voter_token.as_ref().map(config::Token::as_bytes);
+    let told = progress::during("speaking to the machines", || {
+        runtime.block_on(operator::form(token, voters, &options.machines, PeerTimeouts::default()))
+    })?;
+    let addresses: Vec<String> = options.machines.iter().map(|it| it.ip().to_string()).collect();
+    let words = format!(
+        "{} will form a cluster when they see each other; their consoles say so. Then:\n\n  podium kubeconfig --merge --name {} --endpoint {}",
+        told.join(", "),
+        config.cluster.name,
+        addresses.join(",")
+    );
+    output::tell(&json!({"machines": told}), words)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_the_usual_port_unless_it_says_another() {
+        let address = socket::<PORT>;
+        assert_eq!(address("10.0.2.11"), Ok(SocketAddr::from(([10, 0, 2, 11], PORT))));
+        assert_eq!(address("10.0.2.11:7000"), Ok(SocketAddr::from(([10, 0, 2, 11], 7000))));
+        assert!(address("n1").is_err());
+    }
+}

@@ -1,0 +1,291 @@
+//! `podium load` and `podium unload`: container images that this host uploads to the machines, from archives or pulled by name.
+//!
+//! Each machine gets the file as it is, and reads and checks it by itself. Nothing of it goes through the store.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use clap::Args;
+use podium_client::exit::ExitReason;
+use podium_image::bundle::Bundle;
+use serde_json::{Value, json};
+
+use super::objects::{MACHINES, list, text};
+use crate::connect::api::{self, escaped};
+use crate::connect::{Api, ClusterArgs};
+use crate::{output, progress};
+
+mod pull;
+
+/// What is read of a file at once.
+const PIECE_BYTES: usize = 256 * 1024;
+/// Machines that are asked at a time; all bytes pass one of them.
+const AT_ONCE: usize = 16;
+/// A machine says nothing while it unpacks, and an emulated one takes minutes for a gigabyte.
+const LIMIT: Duration = Duration::from_secs(1800);
+
+/// What to load. Without any: what is loaded.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Image names (pulled on this host), `docker save` or OCI archives, `-` for standard input, OCI layout directories or bundles.
+    #[arg(value_name = "IMAGE|ARCHIVE")]
+    archives: Vec<PathBuf>,
+    /// Load a single image under this name.
+    #[arg(long = "as", value_name = "IMAGE", requires = "archives")]
+    called: Option<String>,
+    #[command(flatten)]
+    on: MachineSelection,
+}
+
+/// What to let go.
+#[derive(Debug, Args)]
+pub(crate) struct UnloadArgs {
+    /// Image name, as in a pod spec.
+    image: String,
+    #[command(flatten)]
+    on: MachineSelection,
+}
+
+#[derive(Debug, Args)]
+struct MachineSelection {
+    /// Comma-separated machine names. Defaults to all.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    machines: Vec<String>,
+    #[command(flatten)]
+    at: ClusterArgs,
+}
+
+/// Files that are ready to be sent, and what people call them.
+#[derive(Debug, Default)]
+pub(crate) struct Archives(Vec<(String, File)>);
+
+/// What each machine has answered.
+type LoadResults = Vec<(String, Value)>;
+
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    if options.called.is_some() && options.archives.len() > 1 {
+        return Err(ExitReason::Usage.because("--as names the image of one archive"));
+    }
+    let api = options.on.at.api(dir)?;
+    let machines = machines(&api, &options.on.machines)?;
+    let archives = Archives::open(&options.archives)?;
+    let answers = match options.archives.is_empty() {
+        true => ask(&machines, |machine| api.read(&path(machine, None)))?,
+        false => archives.send(&api, &machines, options.called.as_deref())?,
+    };
+    let (images, words) = table(&answers);
+    output::tell(&json!({"images": images}), words)
+}
+
+pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyhow::Result<()> {
+    let api = on.at.api(dir)?;
+    let unload = |machine: &str| api.send("DELETE", &path(machine, Some(image)), &Value::Null);
+    let answers = ask(&machines(&api, &on.machines)?, unload)?;
+    let had = answers.iter().filter(|(_, answer)| answer["wasLoaded"] == true);
+    let had: Vec<&str> = had.map(|(machine, _)| machine.as_str()).collect();
+    if had.is_empty() {
+        return Err(ExitReason::NotFound
+            .because(format!("{image} is not loaded; `podium load` says what is")));
+    }
+    let words = format!("{image} goes from {} when the disk is short", had.join(", "));
+    output::tell(&json!({"image": image, "machines": had}), words)
+}
+
+impl Archives {
+    pub(crate) fn open(paths: &[PathBuf]) -> anyhow::Result<Self> {
+        let mut all = Vec::new();
+        for path in paths {
+            let name = path.display().to_string();
+            let file = match pull::reference(path) {
+                Some(image) => {
+                    progress::during(&format!("pulling {image}"), || pull::archive(&image))
+                        .map(Some)
+                }
+                None => progress::during(&format!("reading {name}"), || open(path)),
+            };
+            all.extend(file.with_context(|| name.clone())?.map(|file| (name, file)));
+        }
+        Ok(Self(all))
+    }
+
+    /// Puts them on all machines of a cluster that has just come up.
+    pub(crate) fn load(&self, api: impl FnOnce() -> anyhow::Result<Api>) -> anyhow::Result<()> {
+        if !self.0.is_empty() {
+            let api = api()?;
+            progress::note(table(&self.send(&api, &machines(&api, &[])?, None)?).1);
+        }
+        Ok(())
+    }
+
+    fn send(
+        &self,
+        api: &Api,
+        machines: &[String],
+        called: Option<&str>,
+    ) -> anyhow::Result<LoadResults> {
+        let mut answers = Vec::new();
+        for (name, file) in &self.0 {
+            let send = || ask(machines, |machine| upload(api, &path(machine, called), file));
+            let sent = progress::during(&format!("the machines take {name}"), send);
+            answers.extend(sent.with_context(|| name.clone())?);
+        }
+        Ok(answers)
+    }
+}
+
+/// As one file whose length is known. A bundle may have no images.
+fn open(path: &Path) -> anyhow::Result<Option<File>> {
+    if Bundle::is_in(path) {
+        return Bundle::open(path)?.containers.map_or(Ok(None), |layout| open(&layout));
+    }
+    if path.is_file() {
+        return Ok(Some(File::open(path)?));
+    }
+    let mut file = tempfile::tempfile()?;
+    if path == Path::new("-") {
+        std::io::copy(&mut std::io::stdin().lock(), &mut file)?;
+    } else if path.is_dir() {
+        ensure!(path.join("index.json").is_file(), "it has no index.json, as an OCI layout has");
+        let mut archive = tar::Builder::new(&mut file);
+        // Machines read plain entries alone.
+        archive.sparse(false);
+        archive.append_path_with_name(path.join("index.json"), "index.json")?;
+        archive.append_dir_all("blobs", path.join("blobs"))?;
+        archive.finish()?;
+    } else {
+        std::io::copy(&mut File::open(path)?, &mut file)?;
+    }
+    Ok(Some(file))
+}
+
+/// Those that are named, or else all that are let in.
+fn machines(api: &Api, named: &[String]) -> anyhow::Result<Vec<String>> {
+    if !named.is_empty() {
+        return Ok(named.to_vec());
+    }
+    let all = api.items(MACHINES)?;
+    let members = all.iter().filter(|machine| machine["spec"]["newcomer"].is_null());
+    Ok(members.map(|machine| text(machine, "/metadata/name").to_owned()).collect())
+}
+
+fn path(machine: &str, image: Option<&str>) -> String {
+    let query = image.map(|name| format!("?name={}", escaped(name))).unwrap_or_default();
+    format!("{MACHINES}/{}/containerimages{query}", escaped(machine))
+}
+
+/// Asks all of them, also when some fail; the error names each of those.
+fn ask(
+    machines: &[String],
+    question: impl Fn(&str) -> anyhow::Result<Value> + Sync,
+) -> anyhow::Result<LoadResults> {
+    let (mut answers, mut failures, question) = (Vec::new(), Vec::new(), &question);
+    for some in machines.chunks(AT_ONCE) {
+        std::thread::scope(|scope| {
+            let asked: Vec<_> = some.iter().map(|it| scope.spawn(move || question(it))).collect();
+            for (machine, asked) in some.iter().zip(asked) {
+                match asked.join().unwrap_or_else(|_| Err(anyhow!("asking has failed"))) {
+                    Ok(answer) => answers.push((machine.clone(), answer)),
+                    Err(error) => failures.push((machine, error)),
+                }
+            }
+        });
+    }
+    let Some((_, first)) = failures.first() else { return Ok(answers) };
+    let mut lines = vec![format!("{} of {} machines fail", failures.len(), machines.len())];
+    lines.extend(failures.iter().map(|(machine, error)| format!("  {machine}: {error:#}")));
+    Err(ExitReason::of(first).because(lines.join("\n")))
+}
+
+fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<Value> {
+    let bytes = file.metadata()?.len();
+    // What there is no room for is refused before it is sent.
+    let headers = format!("Content-Length: {bytes}\r\nExpect: 100-continue\r\n");
+    let mut session = api.begin("POST", path, &headers, Some(LIMIT))?;
+    let mut answer = session.answer()?;
+    if answer.status == 100 {
+        let (mut piece, mut at) = (vec![0; PIECE_BYTES], 0);
+        while let length @ 1.. = file.read_at(&mut piece, at)? {
+            session.say(&piece[..length])?;
+            at += length as u64;
+        }
+        ensure!(at == bytes, "the file changes while it is read");
+        answer = session.answer()?;
+    }
+    api::json(&answer)
+}
+
+/// Each image with the machines that have it, for programs and for people.
+fn table(answers: &[(String, Value)]) -> (Vec<Value>, String) {
+    let mut having = std::collections::BTreeMap::<_, Vec<&str>>::new();
+    for (machine, answer) in answers {
+        for image in list(answer, "/images") {
+            let bytes = image["bytes"].as_u64().unwrap_or_default();
+            having
+                .entry((text(image, "/name"), text(image, "/digest"), bytes))
+                .or_default()
+                .push(machine);
+        }
+    }
+    let width = having.keys().map(|(name, ..)| name.len()).max().unwrap_or_default();
+    let (mut images, mut lines) = (Vec::new(), Vec::new());
+    for ((name, digest, bytes), machines) in having {
+        let (short, mebibytes) = (digest.trim_start_matches("sha256:"), bytes.div_ceil(1 << 20));
+        lines.push(format!(
+            "{name:width$}  {short:.12}  {mebibytes:>5} MiB  on {}",
+            machines.join(", ")
+        ));
+        images.push(json!({"name": name, "digest": digest, "bytes": bytes, "machines": machines}));
+    }
+    let words = if lines.is_empty() { "no image is loaded".to_owned() } else { lines.join("\n") };
+    (images, words)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machines_that_fail_are_named_and_keep_no_other_from_being_asked() {
+        let machines: Vec<String> = (1..=AT_ONCE + 1).map(|number| format!("n{number}")).collect();
+        let full = |machine: &str| match machine {
+            "n2" | "n17" => Err(ExitReason::Trouble.because("it is off")),
+            _ => Ok(Value::Null),
+        };
+        let error = ask(&machines, full).expect_err("two fail");
+        assert_eq!(error.to_string(), "2 of 17 machines fail\n  n2: it is off\n  n17: it is off");
+        assert_eq!(ExitReason::of(&error), ExitReason::Trouble);
+    }
+
+    #[test]
+    fn a_name_that_means_two_images_has_two_lines() {
+        let has = |machine: &str, digest: &str| {
+            (
+                machine.to_owned(),
+                json!({"images": [{"name": "app:1", "digest": digest, "bytes": 1}]}),
+            )
+        };
+        let (_, words) =
+            table(&[has("n1", "sha256:aa"), has("n2", "sha256:bb"), has("n3", "sha256:aa")]);
+        assert_eq!(words, "app:1  aa      1 MiB  on n1, n3\napp:1  bb      1 MiB  on n2");
+    }
+
+    #[test]
+    fn a_layout_is_sent_as_an_archive() {
+        let layout = tempfile::tempdir().expect("a folder");
+        assert!(open(layout.path()).is_err(), "it is none yet");
+        std::fs::create_dir_all(layout.path().join("blobs/sha256")).expect("a folder");
+        for name in ["index.json", "blobs/sha256/ab"] {
+            std::fs::write(layout.path().join(name), name).expect("written");
+        }
+        let mut file = open(layout.path()).expect("read").expect("an archive");
+        std::io::Seek::rewind(&mut file).expect("a file");
+        let again = tempfile::tempdir().expect("a folder");
+        tar::Archive::new(file).unpack(again.path()).expect("an archive");
+        for name in ["index.json", "blobs/sha256/ab"] {
+            assert_eq!(std::fs::read_to_string(again.path().join(name)).expect("there"), name);
+        }
+    }
+}

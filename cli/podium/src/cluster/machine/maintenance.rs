@@ -1,0 +1,180 @@
+//! A machine that waits on its console: for a first config, or for the key of its disk.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+use podium_client::exit::ExitReason;
+use podium_init::maintenance::{MachineDescription, MaintenanceRequest, MaintenanceResponse};
+use podium_init::sealing;
+use podium_peer::maintenance::{self, MaintenanceEndpoint, PORT};
+use serde_json::json;
+
+use super::read_config;
+use crate::cluster::socket;
+use crate::{output, progress, secret};
+
+/// Where a machine waits.
+#[derive(Debug, Args)]
+pub(crate) struct AddressArgs {
+    /// Address shown on the machine's console: `10.0.2.11` or `10.0.2.11:6445`.
+    #[arg(value_parser = socket::<PORT>)]
+    address: SocketAddr,
+}
+
+/// And that it is the one.
+#[derive(Debug, Args)]
+struct VerifiedMachineArgs {
+    #[command(flatten)]
+    at: AddressArgs,
+    /// Fingerprint shown on the machine's console. Secrets are sent only if it matches.
+    #[arg(long)]
+    fingerprint: String,
+}
+
+/// What a blank machine is given.
+#[derive(Debug, Args)]
+pub(crate) struct SetupArgs {
+    #[command(flatten)]
+    machine: VerifiedMachineArgs,
+    /// Machine config file.
+    #[arg(long, short)]
+    file: PathBuf,
+    /// The machine's running image, such as `podium-0.2.0.efi`. Needed to install a network-booted machine.
+    #[arg(long)]
+    image: Option<PathBuf>,
+    /// Show the result without applying it.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// What opens a disk.
+#[derive(Debug, Args)]
+pub(crate) struct UnlockArgs {
+    #[command(flatten)]
+    machine: VerifiedMachineArgs,
+    /// Key file from `podium machine recovery-key`. Only a secret for this one disk is sent.
+    #[arg(long)]
+    key: PathBuf,
+}
+
+/// One session: the fingerprint that was seen, and the answer.
+fn ask(
+    (end, at): (&MaintenanceEndpoint, &AddressArgs),
+    fingerprint: Option<&str>,
+    ask: &MaintenanceRequest,
+    bytes: &[u8],
+) -> anyhow::Result<(String, MaintenanceResponse)> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let asked = async {
+        let session = match fingerprint {
+            Some(fingerprint) => end.reach(at.address, fingerprint).await?,
+            None => end.meet(at.address).await?,
+        };
+        anyhow::Ok((
+            maintenance::shown(session.fingerprint),
+            maintenance::ask(session, ask, bytes).await?,
+        ))
+    };
+    let what = format!("speaking to {}", at.address);
+    progress::during(&what, || runtime.block_on(asked)).map_err(|error| {
+        if !error.chain().any(<dyn std::error::Error>::is::<std::io::Error>) {
+            return error.context(what);
+        }
+        ExitReason::Unreachable
+            .because(format!("{what}: {error:#}; its console shows where it waits"))
+    })
+}
+
+fn describe(
+    at: &AddressArgs,
+    fingerprint: Option<&str>,
+) -> anyhow::Result<(String, MachineDescription)> {
+    match ask((&MaintenanceEndpoint::new()?, at), fingerprint, &MaintenanceRequest::Describe, &[])?
+    {
+        (fingerprint, MaintenanceResponse::Description(description)) => {
+            Ok((fingerprint, description))
+        }
+        (_, other) => bail!("{} answers {other:?}", at.address),
+    }
+}
+
+impl VerifiedMachineArgs {
+    fn tell(
+        &self,
+        end: &MaintenanceEndpoint,
+        what: &MaintenanceRequest,
+        bytes: &[u8],
+    ) -> anyhow::Result<String> {
+        match ask((end, &self.at), Some(&self.fingerprint), what, bytes)?.1 {
+            MaintenanceResponse::Done(said) => Ok(said),
+            MaintenanceResponse::Refused(why) => bail!("{why}"),
+            MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => {
+                bail!("the machine waits for no config")
+            }
+        }
+    }
+}
+
+/// Prints what a config may choose from.
+pub(super) fn inspect(at: &AddressArgs) -> anyhow::Result<()> {
+    let (fingerprint, machine) = describe(at, None)?;
+    let waits = if machine.challenge.is_some() { "the key of its disk" } else { "a config" };
+    let head = format!("{}, Podium {}, waits for {waits}", machine.hostname, machine.version);
+    let disks = machine.drives.iter().filter(|it| it.is_fixed).map(|drive| format!("disk {drive}"));
+    let links = machine.ports.iter().map(|port| format!("link {port}"));
+    let lines = [head, format!("fingerprint {fingerprint}"), machine.hardware.clone()];
+    // A stranger has said it.
+    let lines = lines.into_iter().chain(disks).chain(links).map(|line| line.replace('\n', ""));
+    let value = json!({
+        "hostname": machine.hostname, "version": machine.version, "fingerprint": fingerprint, "hardware": machine.hardware,
+        "locked": machine.challenge.is_some(), "disks": machine.drives, "links": machine.ports,
+    });
+    output::tell(&value, lines.collect::<Vec<_>>().join("\n"))
+}
+
+/// Gives the first config.
+pub(super) fn set_up(options: &SetupArgs) -> anyhow::Result<()> {
+    // One key for both: the machine installs no image that another has sent.
+    let (text, end) = (read_config(&options.file)?, MaintenanceEndpoint::new()?);
+    if let Some(path) = &options.image {
+        let image = std::fs::read(path).with_context(|| path.display().to_string())?;
+        options.machine.tell(
+            &end,
+            &MaintenanceRequest::Image { bytes: image.len() as u64 },
+            &image,
+        )?;
+    }
+    let said = options.machine.tell(
+        &end,
+        &MaintenanceRequest::Config { text, dry_run: options.dry_run },
+        &[],
+    )?;
+    let who = if options.dry_run { "Without --dry-run, the machine" } else { "The machine" };
+    output::tell(&json!({"message": said, "dryRun": options.dry_run}), format!("{who} {said}"))
+}
+
+/// Makes the key, and prints its public half.
+pub(super) fn make_recovery_key(file: &Path) -> anyhow::Result<()> {
+    let private = secret::random()?;
+    secret::write(file, &format!("{}\n", STANDARD.encode(private)))?;
+    let key = STANDARD.encode(sealing::public(private));
+    let words = format!("machine.state.encryption.recoveryKey: {key}");
+    output::tell(&json!({"recoveryKey": key}), words)
+}
+
+/// Answers the challenge of a disk.
+pub(super) fn unlock(UnlockArgs { machine, key }: &UnlockArgs) -> anyhow::Result<()> {
+    let text = std::fs::read_to_string(key).with_context(|| key.display().to_string())?;
+    let private = STANDARD.decode(text.trim()).ok().and_then(|bytes| bytes.try_into().ok());
+    let private = private.with_context(|| format!("{} is no recovery key", key.display()))?;
+    let (_, description) = describe(&machine.at, Some(&machine.fingerprint))?;
+    let challenge = description.challenge.context("the machine's disk is not locked")?;
+    let secret = sealing::recover(private, challenge);
+    let said =
+        machine.tell(&MaintenanceEndpoint::new()?, &MaintenanceRequest::Unlock { secret }, &[])?;
+    output::tell(&json!({"message": said}), format!("The machine {said}"))
+}

@@ -1,0 +1,144 @@
+//! `podium drops`: which packets the machines' filters have dropped in the last ten minutes, and why.
+//!
+//! A machine knows addresses; whose they are now is looked up here, as far as the user may see it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::objects::{MACHINES, list, text};
+use crate::connect::api::escaped;
+use crate::connect::{Api, ClusterArgs};
+use crate::output;
+
+/// Whose drops.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    at: ClusterArgs,
+    /// Machine names. Defaults to all.
+    machines: Vec<String>,
+    /// Show only packets from or to pods in this namespace.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    #[command(flatten)]
+    _all: super::AllNamespaces,
+}
+
+/// Prints them, the latest first.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let api = options.at.api(dir)?;
+    let mut machines = options.machines.clone();
+    if machines.is_empty() {
+        machines
+            .extend(api.items(MACHINES)?.iter().map(|it| text(it, "/metadata/name").to_owned()));
+    }
+    let (mut drops, mut silent) = (Vec::new(), BTreeMap::new());
+    for machine in &machines {
+        match api.read(&format!("{MACHINES}/{}/drops", escaped(machine))) {
+            Ok(answer) => {
+                drops.extend(list(&answer, "/drops").iter().map(|it| (machine, it.clone())));
+            }
+            Err(error) if machines.len() == 1 => return Err(error),
+            Err(error) => drop(silent.insert(machine, format!("{error:#}"))),
+        }
+    }
+    let names = if drops.is_empty() { BTreeMap::new() } else { names(&api) };
+    let mut drops: Vec<Value> =
+        drops.iter().map(|(machine, it)| explained(machine, it, &names)).collect();
+    if let Some(namespace) = &options.namespace {
+        let prefix = format!("pod {namespace}/");
+        drops.retain(|it| ["/from", "/to"].iter().any(|end| text(it, end).starts_with(&prefix)));
+    }
+    drops.sort_by_key(|it| it["secondsAgo"].as_u64());
+    let mut lines: Vec<String> = drops.iter().map(line).collect();
+    if lines.is_empty() {
+        lines.push("Nothing was dropped in the last ten minutes.".to_owned());
+    }
+    lines.extend(silent.iter().map(|(machine, why)| format!("{machine} does not say: {why}")));
+    output::tell(&json!({"drops": drops, "silent": silent}), lines.join("\n"))
+}
+
+/// Who has which address.
+fn names(api: &Api) -> BTreeMap<String, String> {
+    let items = |path| api.items(path).unwrap_or_default();
+    let called =
+        |it: &Value| format!("{}/{}", text(it, "/metadata/namespace"), text(it, "/metadata/name"));
+    let mut names = BTreeMap::new();
+    for pod in items("/api/v1/pods") {
+        let has_ended = matches!(text(&pod, "/status/phase"), "Succeeded" | "Failed");
+        let addresses = list(&pod, "/status/podIPs").iter().filter(|_| !has_ended);
+        names.extend(
+            addresses.map(|it| (text(it, "/ip").to_owned(), format!("pod {}", called(&pod)))),
+        );
+    }
+    for service in items("/api/v1/services") {
+        let addresses = list(&service, "/spec/clusterIPs").iter().filter_map(Value::as_str);
+        names.extend(addresses.map(|it| (it.to_owned(), format!("service {}", called(&service)))));
+    }
+    // Last: pods in a machine's network have its addresses.
+    for machine in items(MACHINES) {
+        let name = format!("machine {}", text(&machine, "/metadata/name"));
+        let addresses = list(&machine, "/status/addresses").iter();
+        names.extend(addresses.map(|it| (text(it, "/address").to_owned(), name.clone())));
+    }
+    names
+}
+
+/// What a machine has said, with who the ends are and why in words.
+fn explained(machine: &str, dropped: &Value, names: &BTreeMap<String, String>) -> Value {
+    let name = |end| {
+        let address = text(dropped, end);
+        names.get(address).map_or(address, String::as_str).to_owned()
+    };
+    let why = match text(dropped, "/reason") {
+        "ingress" => "no NetworkPolicy of the server allows it",
+        "egress" => "no NetworkPolicy of the client allows it",
+        "closed" => "the node does not know the pod yet, or any more",
+        "source" => "a pod sent it from an address that is not its own",
+        "stranger" => "it came from outside the cluster, and by no published port",
+        "tunnel" => "it went to the tunnel's port, and came from no node",
+        "copies" => "the port of replicated volumes is for nodes alone",
+        "metadata" => "the namespace is not labelled podium.dev/cloud-metadata=allow",
+        other => other,
+    };
+    let mut all = dropped.as_object().cloned().unwrap_or_default();
+    let more = [
+        ("machine", machine.to_owned()),
+        ("from", name("/source")),
+        ("to", name("/destination")),
+        ("why", why.to_owned()),
+    ];
+    all.extend(more.map(|(field, value)| (field.to_owned(), value.into())));
+    Value::Object(all)
+}
+
+fn line(dropped: &Value) -> String {
+    let [machine, from, to, protocol, why] =
+        ["/machine", "/from", "/to", "/protocol", "/why"].map(|it| text(dropped, it));
+    let port = dropped["port"]
+        .as_u64()
+        .filter(|port| *port != 0)
+        .map(|it| format!(" {it}"))
+        .unwrap_or_default();
+    let (packets, ago) = (&dropped["packets"], &dropped["secondsAgo"]);
+    format!("{machine}: {from} → {to}, {protocol}{port}: {why} ({packets}×, last {ago} s ago)")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drop_is_told_with_the_names_of_its_ends_and_its_reason() {
+        let dropped = json!({"source": "192.0.2.7", "destination": "10.244.0.3", "protocol": "TCP", "port": 5432,
+            "reason": "ingress", "packets": 3, "secondsAgo": 12});
+        let names = BTreeMap::from([("10.244.0.3".to_owned(), "pod shop/db".to_owned())]);
+        assert_eq!(
+            line(&explained("n1", &dropped, &names)),
+            "n1: 192.0.2.7 → pod shop/db, TCP 5432: no NetworkPolicy of the server allows it (3×, last 12 s ago)"
+        );
+    }
+}

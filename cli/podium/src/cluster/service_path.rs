@@ -1,0 +1,161 @@
+//! `podium path`: the way of a pod's connections to a Service, and where it ends. Here the objects are read and the steps shown;
+//! [`podium_diagnostics::service_path`] walks.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+
+use clap::Args;
+use podium_client::exit::ExitReason;
+use podium_diagnostics::service_path::{Outcome, PathInputs, Step, walk};
+use podium_types::backends::SERVICE_LABEL;
+use podium_types::namespace::SYSTEM;
+use serde_json::json;
+
+use super::objects::{NODES, text};
+use crate::connect::api::escaped;
+use crate::connect::{Api, ClusterArgs};
+use crate::output;
+
+/// The API has the first address of Services, and names the tenth.
+const NAMES_AFTER_API: u32 = 9;
+
+/// From where to where.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Client pod.
+    pod: String,
+    /// Service as the pod would address it: `web`, `web.shop` or `web.shop:80`. Without a port, all ports are checked.
+    service: String,
+    /// Namespace of the pod. Defaults to the context's.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    #[command(flatten)]
+    at: ClusterArgs,
+}
+
+/// A Service, and perhaps one of its ports.
+#[derive(Debug, PartialEq, Eq)]
+struct Target<'a> {
+    name: &'a str,
+    namespace: &'a str,
+    port: Option<&'a str>,
+}
+
+/// Reads, walks, tells, and ends with a code that says whether connections are lost.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let api = options.at.api(dir)?;
+    let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
+    let pod = without_kind(&options.pod, &["po", "pod", "pods"]);
+    let target = target(&options.service, namespace).filter(|_| !pod.is_empty());
+    let target = target.ok_or_else(|| {
+        ExitReason::Usage.because("name a pod, and a Service: NAME[.NAMESPACE][:PORT]")
+    })?;
+    let steps = walk(&read(&api, (namespace, pod), &target)?);
+    let end = steps.iter().find(|step| step.is_wrong());
+    output::tell(&json!({"steps": steps, "endsAt": end.map(|step| step.stage)}), words(&steps))?;
+    if end.is_some() { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
+}
+
+fn without_kind<'a>(word: &'a str, kinds: &[&str]) -> &'a str {
+    word.split_once('/').filter(|(kind, _)| kinds.contains(kind)).map_or(word, |(_, name)| name)
+}
+
+fn target<'a>(word: &'a str, home: &'a str) -> Option<Target<'a>> {
+    let word = without_kind(word, &["svc", "service", "services"]);
+    let (host, port) = word.split_once(':').map_or((word, None), |(host, port)| (host, Some(port)));
+    let (name, namespace) = match host.trim_end_matches('.').split('.').collect::<Vec<_>>()[..] {
+        [name] => (name, home),
+        [name, namespace]
+        | [name, namespace, "svc"]
+        | [name, namespace, "svc", "cluster", "local"] => (name, namespace),
+        _ => return None,
+    };
+    (!name.is_empty() && !namespace.is_empty() && port != Some("")).then_some(Target {
+        name,
+        namespace,
+        port,
+    })
+}
+
+fn read(api: &Api, (home, pod): (&str, &str), target: &Target<'_>) -> anyhow::Result<PathInputs> {
+    let within = |group: &str, namespace: &str, rest: &str| {
+        format!("{group}/namespaces/{}{rest}", escaped(namespace))
+    };
+    let slices = format!(
+        "/endpointslices?labelSelector={}",
+        escaped(&format!("{SERVICE_LABEL}={}", target.name))
+    );
+    let mut facts = PathInputs {
+        pod: api.read(&within("/api/v1", home, &format!("/pods/{}", escaped(pod))))?,
+        service: api.read(&within(
+            "/api/v1",
+            target.namespace,
+            &format!("/services/{}", escaped(target.name)),
+        ))?,
+        port: target.port.map(str::to_owned),
+        slices: api.items(&within("/apis/discovery.k8s.io/v1", target.namespace, &slices))?,
+        pods: api.items(&within("/api/v1", target.namespace, "/pods"))?,
+        nodes: if_allowed(api.items(NODES))?,
+        ..PathInputs::default()
+    };
+    for namespace in BTreeSet::from([home, target.namespace, SYSTEM]) {
+        facts.namespaces.extend(if_allowed(api.read(&within("/api/v1", namespace, "")))?);
+    }
+    let policies = BTreeSet::from([home, target.namespace]).into_iter();
+    let policies = policies.map(|namespace| {
+        api.items(&within("/apis/networking.k8s.io/v1", namespace, "/networkpolicies"))
+    });
+    facts.policies =
+        if_allowed(policies.collect::<anyhow::Result<Vec<_>>>())?.map(|both| both.concat());
+    let first = if_allowed(api.read("/api/v1/namespaces/default/services/kubernetes"))?;
+    let first =
+        first.and_then(|service| text(&service, "/spec/clusterIP").parse::<Ipv4Addr>().ok());
+    facts.names = first.map(|first| {
+        IpAddr::V4(Ipv4Addr::from_bits(first.to_bits().wrapping_add(NAMES_AFTER_API)))
+    });
+    Ok(facts)
+}
+
+fn if_allowed<T>(read: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match read {
+        Err(error) if ExitReason::of(&error) == ExitReason::Denied => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+fn words(steps: &[Step]) -> String {
+    let mut lines = Vec::new();
+    for step in steps {
+        let mark = match step.outcome {
+            Outcome::Passes => "ok",
+            Outcome::Unknown => "?",
+            Outcome::Partly => "SOME",
+            Outcome::Ends => "ENDS",
+        };
+        lines.push(format!("{mark:<4}  {:<9}  {}", format!("{:?}", step.stage), step.said));
+        lines.extend(step.is_wrong().then(|| format!("{:17}Next: {}", "", step.next)));
+    }
+    if steps.iter().all(|step| step.outcome == Outcome::Passes) {
+        lines.push(
+            "Nothing is in the way. Whether a program listens at its end was not tried.".to_owned(),
+        );
+    }
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_is_named_as_a_pod_would_or_as_for_kubectl() {
+        let web = |namespace, port| Some(Target { name: "web", namespace, port });
+        assert_eq!(target("svc/web", "home"), web("home", None));
+        assert_eq!(target("web.shop:http", "home"), web("shop", Some("http")));
+        assert_eq!(target("web.shop.svc.cluster.local.:80", "home"), web("shop", Some("80")));
+        for wrong in ["", "web:", ".shop", "www.example.com"] {
+            assert_eq!(target(wrong, "home"), None, "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! `podium support`: what machines have said, how they are, and what the cluster knows of them, as one file to hand to somebody.
+//!
+//! No Secret, no ConfigMap and no machine config is asked for. What people put secrets into although they should not is taken out of the
+//! rest. What cannot be had is named in the file.
+
+use std::fmt::Write as _;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use anyhow::Context as _;
+use clap::Args;
+use podium_client::exit::ExitReason;
+use podium_client::https::HttpResponse;
+use serde_json::{Value, json};
+
+use super::objects::MACHINES;
+use crate::connect::{ClusterArgs, api};
+use crate::{output, progress};
+
+/// The objects, and where they are.
+const OBJECTS: [(&str, &str); 6] = [
+    ("machines", MACHINES),
+    ("nodes", "/api/v1/nodes"),
+    ("clusterupgrades", "/apis/podium.dev/v1/clusterupgrades"),
+    ("leases", "/apis/coordination.k8s.io/v1/leases"),
+    ("events", "/api/v1/events"),
+    ("pods", "/api/v1/pods"),
+];
+/// As many as a machine keeps.
+const BOOTS: i32 = podium_init::flight_recorder::BOOTS as i32;
+/// Where kubectl keeps the whole manifest once more.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// Of which cluster, and where to.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    at: ClusterArgs,
+    /// The file to write.
+    #[arg(long, default_value = "podium-support.tar")]
+    out: PathBuf,
+}
+
+/// Writes the file.
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let api = options.at.api(dir)?;
+    // A file that only says so is of no use; and it would replace one that is.
+    if let Err(error) = api.read("/api")
+        && matches!(ExitReason::of(&error), ExitReason::Unreachable | ExitReason::Denied)
+    {
+        return Err(error);
+    }
+    let path = options.out.display();
+    let mut file = std::fs::File::options();
+    let file = file.write(true).create(true).truncate(true).mode(0o600).open(&options.out);
+    let mut bundle = Bundle(tar::Builder::new(file.with_context(|| path.to_string())?));
+    let missing =
+        progress::during("asking every machine", || collect(&|path| api.get(path), &mut bundle));
+    let missing = missing.with_context(|| path.to_string())?;
+    bundle.0.finish().with_context(|| path.to_string())?;
+    let value = json!({"file": path.to_string(), "missing": missing.lines().collect::<Vec<_>>()});
+    let words =
+        format!("{missing}{path} has the machines' logs and states, and the cluster's events");
+    output::tell(&value, words)
+}
+
+/// Asks for everything and packs it; what could not be had is returned, and in there too.
+fn collect(
+    ask: &dyn Fn(&str) -> anyhow::Result<HttpResponse>,
+    bundle: &mut Bundle<impl Write>,
+) -> anyhow::Result<String> {
+    let (mut machines, mut missing) = (Vec::new(), String::new());
+    for (name, path) in OBJECTS {
+        match json(ask, path) {
+            Ok(list) => {
+                if path == MACHINES {
+                    machines = names(&list);
+                }
+                bundle.add(&format!("objects/{name}.json"), &format!("{list:#}\n"))?;
+            }
+            Err(error) => writeln!(missing, "{name}: {error:#}")?,
+        }
+    }
+    for machine in machines {
+        match json(ask, &format!("{MACHINES}/{machine}/report")) {
+            Ok(report) => {
+                bundle.add(&format!("machines/{machine}/report.json"), &format!("{report:#}\n"))?;
+            }
+            Err(error) => writeln!(missing, "how {machine} is: {error:#}")?,
+        }
+        for boot in (1 - BOOTS..=0).rev() {
+            match ask(&format!("{MACHINES}/{machine}/log?boot={boot}"))
+                .and_then(|it| api::text(&it))
+            {
+                Ok(log) => bundle.add(&format!("machines/{machine}/boot{boot}.log"), &log)?,
+                // It has not booted more often.
+                Err(_) if boot < 0 => break,
+                Err(error) => {
+                    writeln!(missing, "what {machine} said: {error:#}")?;
+                    break;
+                }
+            }
+        }
+    }
+    bundle.add("missing.txt", &missing)?;
+    Ok(missing)
+}
+
+fn json(ask: &dyn Fn(&str) -> anyhow::Result<HttpResponse>, path: &str) -> anyhow::Result<Value> {
+    let mut value = api::json(&ask(path)?)?;
+    take_secrets_out(&mut value);
+    Ok(value)
+}
+
+fn names(list: &Value) -> Vec<String> {
+    let items = list["items"].as_array().into_iter().flatten();
+    items.filter_map(|item| Some(item.pointer("/metadata/name")?.as_str()?.to_owned())).collect()
+}
+
+/// Values of environment variables, kubectl's copy of the manifest, and what proves in an address who may have what is there.
+fn take_secrets_out(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(take_secrets_out),
+        Value::Object(fields) => {
+            fields.remove(LAST_APPLIED);
+            let variables = fields.get_mut("env").and_then(Value::as_array_mut);
+            for variable in variables.into_iter().flatten().filter_map(Value::as_object_mut) {
+                variable.remove("value");
+            }
+            if let Some(Value::String(url)) = fields.get_mut("url") {
+                *url = place(url);
+            }
+            fields.values_mut().for_each(take_secrets_out);
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
+}
+
+/// An address without a user and without a query.
+fn place(url: &str) -> String {
+    let url = url.split_once('?').map_or(url, |(url, _)| url);
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    let host = rest.split_once('@').map_or(rest, |(_, host)| host);
+    format!("{scheme}://{host}")
+}
+
+/// The file, as it grows.
+struct Bundle<W: Write>(tar::Builder<W>);
+
+impl<W: Write> Bundle<W> {
+    fn add(&mut self, name: &str, text: &str) -> anyhow::Result<()> {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(now.as_secs());
+        let path = format!("podium-support/{name}");
+        Ok(self.0.append_data(&mut header, path, text.as_bytes())?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::io::Read as _;
+
+    use super::*;
+
+    const SECRET: &str = "correct-horse-battery";
+
+    /// A cluster with secrets in all places in which people leave them. n2 is dead, and nobody has its words.
+    fn answer(path: &str) -> anyhow::Result<HttpResponse> {
+        let named = |name: &str| json!({"metadata": {"name": name}});
+        let text = |status: u16, text: String| Ok(HttpResponse { status, body: text.into_bytes() });
+        let list = |items: Value| text(200, json!({"items": items}).to_string());
+        match path {
+            MACHINES => list(json!([named("n1"), named("n2")])),
+            "/api/v1/pods" => list(json!([{
+                "metadata": {"name": "shop", "annotations": {LAST_APPLIED: SECRET, "team": "blue"}},
+                "spec": {"containers": [{"name": "web", "env": [
+                    {"name": "PASSWORD", "value": SECRET}, {"name": "HOST", "valueFrom": {}},
+                ]}]},
+            }])),
+            "/apis/podium.dev/v1/clusterupgrades" => {
+                let url = format!("https://me:{SECRET}@example.com/podium.efi?signature={SECRET}");
+                list(json!([{"spec": {"image": {"url": url}}}]))
+            }
+            "/api/v1/nodes" | "/api/v1/events" => list(json!([])),
+            "/apis/coordination.k8s.io/v1/leases" => text(503, r#"{"message":"not now"}"#.into()),
+            _ => match path.strip_prefix(MACHINES).expect("nothing else is asked for") {
+                "/n1/report" => text(200, json!({"hostname": "n1"}).to_string()),
+                "/n1/log?boot=0" => text(200, "[    0.1] hi\n".to_owned()),
+                "/n1/log?boot=-1" => text(200, "-- how it ended: panic: VFS\n".to_owned()),
+                "/n1/log?boot=-2" => text(400, r#"{"message":"2 boots are kept"}"#.to_owned()),
+                rest if rest.starts_with("/n2/") => {
+                    text(503, r#"{"message":"n2 cannot be reached"}"#.to_owned())
+                }
+                rest => panic!("{rest} is asked for"),
+            },
+        }
+    }
+
+    #[test]
+    fn support_file_has_what_helps_and_no_secret() {
+        let mut bundle = Bundle(tar::Builder::new(Vec::new()));
+        let missing = collect(&answer, &mut bundle).expect("packed");
+        let bytes = bundle.0.into_inner().expect("whole");
+        let found = bytes.windows(SECRET.len()).any(|window| window == SECRET.as_bytes());
+        assert!(!found, "{}", String::from_utf8_lossy(&bytes));
+        let mut archive = tar::Archive::new(bytes.as_slice());
+        let mut files = BTreeMap::new();
+        for entry in archive.entries().expect("entries") {
+            let mut entry = entry.expect("an entry");
+            let path = entry.path().expect("a path").display().to_string();
+            let mut text = String::new();
+            entry.read_to_string(&mut text).expect("text");
+            files.insert(path.replace("podium-support/", ""), text);
+        }
+        let names: Vec<&str> = files.keys().map(String::as_str).collect();
+        let expected = [
+            "machines/n1/boot-1.log",
+            "machines/n1/boot0.log",
+            "machines/n1/report.json",
+            "missing.txt",
+            "objects/clusterupgrades.json",
+            "objects/events.json",
+            "objects/machines.json",
+            "objects/nodes.json",
+            "objects/pods.json",
+        ];
+        assert_eq!(names, expected);
+        for (file, words) in [
+            ("machines/n1/boot-1.log", "panic: VFS"),
+            ("objects/pods.json", "PASSWORD"),
+            ("objects/pods.json", "blue"),
+            ("objects/clusterupgrades.json", "\"https://example.com/podium.efi\""),
+        ] {
+            assert!(files[file].contains(words), "{words} in {}", files[file]);
+        }
+        assert_eq!(files["missing.txt"], missing);
+        let expected = "leases: not now\nhow n2 is: n2 cannot be reached\nwhat n2 said: n2 cannot be reached\n";
+        assert_eq!(missing, expected);
+    }
+}

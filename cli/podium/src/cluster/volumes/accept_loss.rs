@@ -1,0 +1,136 @@
+//! `podium volumes accept-loss`: all copies of a volume that are in sync are gone, and it goes on from a stale one.
+//!
+//! Says first how old each copy is. Nothing happens before the one to keep is named.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use podium_client::exit::ExitReason;
+use podium_types::k8s::jiff::Timestamp;
+use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
+use podium_types::kinds::podium::replicated_volume::{AcceptedLoss, ReplicatedVolume};
+use serde_json::json;
+
+use super::{State, VOLUMES};
+use crate::connect::ClusterArgs;
+use crate::{output, progress};
+
+/// A node takes a volume in a second. One in an emulator that has much to do takes longer.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Between two questions whether it has.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Which volume, and which copy.
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[command(flatten)]
+    at: ClusterArgs,
+    /// Name of the PersistentVolumeClaim or its volume.
+    claim: String,
+    /// Namespace of the claim. Defaults to the context's.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    /// Machine whose replica to keep. If omitted, only the age of each replica is shown.
+    #[arg(long, value_name = "MACHINE")]
+    keep: Option<String>,
+    /// Accept a partly resynchronized replica. Its file system may be corrupt.
+    #[arg(long, requires = "keep")]
+    even_mixed: bool,
+}
+
+pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let api = options.at.api(dir)?;
+    let (state, named) = (State::read(&api)?, &options.claim);
+    let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
+    // A volume that was retained still names the claim that it had, and another may have that name now.
+    let claim = api.read(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{named}"));
+    let handle =
+        claim.as_ref().ok().and_then(|it| it["spec"]["volumeName"].as_str()).unwrap_or(named);
+    let volume = state.volumes.iter().find(|it| it.metadata.name.as_deref() == Some(handle));
+    let volume = volume.ok_or_else(|| {
+        ExitReason::NotFound
+            .because(format!("{named} is no replicated volume, and no claim of one in {namespace}"))
+    })?;
+    let told = state.tell(volume).draw(Timestamp::now());
+    let word =
+        choose(&state, volume, options.keep.as_deref(), options.even_mixed).map_err(|why| {
+            ExitReason::Trouble.because(format!("{why}. Nothing was changed.\n\n{told}"))
+        })?;
+    progress::note(told);
+    let path = format!("{VOLUMES}/{handle}");
+    let unchanged = json!({"resourceVersion": volume.metadata.resource_version});
+    api.send("PATCH", &path, &json!({"metadata": unchanged, "spec": {"acceptedLoss": word}}))?;
+    let kept = options.keep.as_deref().unwrap_or_default();
+    let is_taken = || -> anyhow::Result<Option<()>> {
+        let now: ReplicatedVolume = serde_json::from_value(api.read(&path)?)?;
+        Ok(now.is_in_sync(word.copy).then_some(()))
+    };
+    progress::during(&format!("{kept} takes the volume"), || {
+        progress::until(PATIENCE, PAUSE, is_taken)
+    })?
+    .ok_or_else(|| ExitReason::Late.because(format!("{kept} has not taken the volume yet")))?;
+    let words = format!("{} goes on from the copy on {kept}.", volume.spec.claim);
+    output::tell(&json!({"volume": handle, "kept": kept}), words)
+}
+
+/// What to write, or why nothing is.
+fn choose(
+    state: &State,
+    volume: &ReplicatedVolume,
+    keep: Option<&str>,
+    even_mixed: bool,
+) -> Result<AcceptedLoss, String> {
+    if state.tell(volume).state != VolumeHealth::Closed {
+        return Err("the volume is not closed, so there is no loss to accept".to_owned());
+    }
+    let node = keep.ok_or(
+        "what was written since a copy was last in sync is lost for good if you go on from it, also if the machine that has it \
+         comes back. Name the copy with --keep MACHINE",
+    )?;
+    let copy = volume.spec.copy_on(node).ok_or_else(|| format!("{node} has no copy"))?;
+    let (said, standing) = (volume.status.copy(copy.id), CopyStanding::of(volume, copy));
+    if !state.ready.contains(node) {
+        return Err(format!("{node} is away"));
+    }
+    if !said.was_in_sync || !matches!(standing, CopyStanding::Stale | CopyStanding::Syncing) {
+        return Err(format!("the copy on {node} has nothing to go on from"));
+    }
+    if said.lag.mixed && !even_mixed {
+        return Err(format!(
+            "the copy on {node} was catching up, and is no state that the volume ever had; --even-mixed takes it all the same"
+        ));
+    }
+    Ok(AcceptedLoss { copy: copy.id, epoch: volume.status.epoch })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::state;
+    use super::*;
+
+    #[test]
+    fn only_a_closed_volume_goes_on_and_only_from_a_copy_that_is_named_and_there() {
+        let answer = |ready: &[&str], keep, mixed, even_mixed| {
+            let mut state = state(ready);
+            state.volumes[1].status.copy_mut(2).lag.mixed = mixed;
+            choose(&state, &state.volumes[1], keep, even_mixed)
+        };
+        for (ready, keep, mixed, why) in [
+            (&["n1", "n2"][..], Some("n2"), false, "is not closed"),
+            (&["n2"], None, false, "--keep"),
+            (&["n2"], Some("n1"), false, "n1 is away"),
+            (&["n2", "n3"], Some("n3"), false, "has no copy"),
+            (&["n2"], Some("n2"), true, "--even-mixed"),
+        ] {
+            let refusal = answer(ready, keep, mixed, false).expect_err(why);
+            assert!(refusal.contains(why), "{refusal}");
+        }
+        for mixed in [false, true] {
+            assert_eq!(
+                answer(&["n2"], Some("n2"), mixed, mixed),
+                Ok(AcceptedLoss { copy: 2, epoch: 4 })
+            );
+        }
+    }
+}

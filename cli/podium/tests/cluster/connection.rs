@@ -1,0 +1,142 @@
+//! Which cluster is meant, who asks, and how a script hears that it has not worked.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use serde_json::{Value, json};
+
+use crate::fixture::{CommandOutput, DEAD, Fixture, user};
+use crate::pki::Pki;
+
+/// The token of an account that may do everything.
+fn token(world: &Fixture) -> String {
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    world.send("POST", accounts, &json!({"metadata": {"name": "robot"}}));
+    let binding = json!({
+        "metadata": {"name": "robot"}, "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": "robot"}],
+    });
+    world.send("POST", "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", &binding);
+    let made = world.send("POST", &format!("{accounts}/robot/token"), &json!({"spec": {}}));
+    made["status"]["token"].as_str().expect("a token").to_owned()
+}
+
+#[test]
+fn an_option_goes_before_the_variable_that_before_a_rig_and_that_before_the_home() {
+    let world = Fixture::new();
+    world.run("voters").ok();
+    world.run("voters --context podium").ok();
+    assert_eq!(
+        std::fs::read_dir(world.path("work")).expect("a folder").count(),
+        0,
+        "it made files"
+    );
+
+    world.write("work/.podium/clusters/demo/machines/n1/console.log", "on the console\n");
+    world.run("status").fails(3, "the rig demo is not up: `podium up --name demo`");
+    assert_eq!(world.run("logs").ok(), "on the console\n");
+
+    let dead = world.write("dead", &world.pki.kubeconfig(DEAD));
+    let with =
+        |words: &str, files: &str| CommandOutput::of(world.command(words).env("KUBECONFIG", files));
+    let home = world.path("home/.kube/config").display().to_string();
+    with("voters", &format!("/missing:{home}:{dead}")).ok();
+    with("voters", &dead).fails(3, "127.0.0.1:1: Connection refused");
+    with(&format!("voters --kubeconfig {home}"), &dead).ok();
+    with("status --name demo", &home).fails(3, "the rig demo is not up");
+    with("voters --name other", &home).fails(3, "cluster other has no secrets here");
+    with("voters", "/missing").fails(3, "no cluster is named");
+    with("voters --context other", &home).fails(3, "there is no context \"other\"");
+    with("voters --context podium --name demo", &home).fails(2, "cannot be used with");
+}
+
+#[test]
+fn a_user_is_known_by_files_by_a_token_or_by_a_plug_in() {
+    let world = Fixture::new();
+    let (me, token) = (world.pki.self_signed(true), token(&world));
+    world.write("keys/ca", &world.pki.authority_pem());
+    world.write("keys/crt", &me.certificate_pem);
+    world.write("keys/key", &me.key.serialize_pem());
+    world.write("keys/token", &format!("{token}\n"));
+    // What it gives first has expired.
+    let script = r#"#!/bin/sh
+case "$KUBERNETES_EXEC_INFO" in *'"interactive":false'*) ;; *) exit 1;; esac
+if [ -e "$1" ]; then token=$TOKEN; else token=old; touch "$1"; fi
+echo '{"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential", "status": {"token": "'$token'"}}'
+"#;
+    // The shell reads it: a file that this process has just written may be busy for exec.
+    let script = world.write("keys/login", script);
+    let exec = json!({
+        "apiVersion": "client.authentication.k8s.io/v1", "command": "sh", "args": [script, world.path("ran")],
+        "env": [{"name": "TOKEN", "value": token}],
+    });
+    let cluster = json!({"certificate-authority-data": null, "certificate-authority": "ca"});
+    let run = |user: &Value| world.run(&format!("voters {}", world.kubeconfig(&cluster, user)));
+    run(&json!({"client-certificate": "crt", "client-key": "key"})).ok();
+    run(&json!({"token": token})).ok();
+    run(&json!({"tokenFile": "token"})).ok();
+    run(&json!({"exec": exec})).ok();
+    run(&json!({"token": "old"})).fails(4, "does not know you");
+    run(&user(&world.pki.identity("bob", &[]))).fails(4, "kubectl auth can-i");
+    run(&json!({"exec": {"command": "./gone", "installHint": "Get it."}})).fails(4, "Get it.");
+    run(&json!({"token": token, "as": "bob"})).fails(1, "`as`");
+    run(&json!({"token": "a\r\nImpersonate-User: b"})).fails(1, "control characters");
+}
+
+#[test]
+fn a_server_is_trusted_as_the_kubeconfig_says() {
+    let world = Fixture::new();
+    let me = user(&world.pki.self_signed(true));
+    let run = |cluster: Value| world.run(&format!("voters {}", world.kubeconfig(&cluster, &me)));
+    world.write("keys/other", &Pki::new().authority_pem());
+    run(json!({"certificate-authority-data": null, "certificate-authority": "other"}))
+        .fails(3, "certificate");
+    run(json!({"tls-server-name": "elsewhere"})).fails(3, "certificate");
+    run(json!({"server": world.url.replace("127.0.0.1", "localhost")})).ok();
+    run(json!({"certificate-authority-data": null, "insecure-skip-tls-verify": true})).ok();
+    run(json!({"insecure-skip-tls-verify": true})).fails(1, "take one out");
+}
+
+#[test]
+fn servers_that_are_dead_or_hang_are_passed() {
+    let world = Fixture::new();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let hangs = format!("https://{}", listener.local_addr().expect("bound"));
+    let more =
+        json!([{"name": "podium.dev/servers", "extension": {"servers": [hangs, world.url]}}]);
+    let me = user(&world.pki.self_signed(true));
+    let several = world.kubeconfig(&json!({"server": DEAD, "extensions": more}), &me);
+    assert_eq!(world.json(&format!("demote n2 {several}"))["voting"], "Denied");
+    world.run(&format!("voters --endpoint {DEAD},{}", world.url)).ok();
+    world.run("voters --endpoint 127.0.0.1:1").fails(3, "--endpoint names another");
+}
+
+#[test]
+fn what_is_for_rigs_says_so_and_spares_the_keys_of_other_clusters() {
+    let world = Fixture::new();
+    for words in
+        ["fault heal --context podium", "down --kubeconfig a", "snapshot save a --endpoint b"]
+    {
+        world.run(words).fails(2, "only for a rig");
+    }
+    world.run("fault heal").fails(3, "boots it in QEMU");
+    let key = world.json("cluster new --name shed")["adminKey"].take();
+    world.run("down --delete --name shed").fails(1, "is no rig");
+    let key = std::fs::metadata(world.path("work").join(key.as_str().expect("a path")));
+    assert_eq!(key.expect("still there").permissions().mode() & 0o777, 0o600);
+    world.run("voters --name shed").fails(3, "Name one with --endpoint");
+}
+
+#[test]
+fn a_deleted_rig_leaves_the_kubeconfig_that_it_was_merged_into() {
+    let world = Fixture::new();
+    let own = world.pki.kubeconfig(&world.url);
+    let merged = world.write("home/.kube/config", &own.replace(": podium", ": podium-demo"));
+    for (file, text) in
+        [("kubeconfig", own), ("merged", merged.clone()), ("supervisor.log", String::new())]
+    {
+        world.write(&format!("work/.podium/clusters/demo/{file}"), &text);
+    }
+    world.run("voters --context podium-demo").ok();
+    assert!(world.run("down --delete").ok().contains(&format!("it is taken out of {merged}")));
+    world.run("voters").fails(3, "no current context");
+}

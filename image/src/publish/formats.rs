@@ -1,0 +1,100 @@
+//! An image in all forms that [`crate::export`] knows, without what qemu-img takes from the clock and from chance.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use sha2::{Digest as _, Sha256};
+
+use super::OsImage;
+use crate::bytes::{hex, u64_le};
+use crate::export::{self, Format};
+use crate::{Hardware, host_tools};
+
+/// For disks that are booted as they are.
+const USED_GIBIBYTES: u64 = 8;
+/// For those of which a cloud makes disks of any size.
+const IMPORTED_GIBIBYTES: u64 = 1;
+const SECTOR_BYTES: usize = 512;
+
+pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
+    let (raw, file) = (&image.built.disk, |ending: &str| image.file(out, ending));
+    let signature = format!("{}\n", image.signature);
+    fs::write(file(".efi"), &image.uki)?;
+    fs::write(file(".efi.sig"), &signature)?;
+    export::iso(&image.uki, None, &[], &file(".iso"))?;
+    compress(raw, &file(".raw.zst"))?;
+    if image.hardware == Hardware::Metal {
+        return Ok(());
+    }
+    let (work, id) = (tempfile::tempdir_in(out)?, Sha256::digest(&image.digest));
+    export::disk(raw, (Format::Qcow2, USED_GIBIBYTES), None, &file(".qcow2"))?;
+    export::disk(raw, (Format::Gce, IMPORTED_GIBIBYTES), None, &file(".gce.tar.gz"))?;
+    export::disk(raw, (Format::Vmdk, USED_GIBIBYTES), None, &file(".vmdk"))?;
+    settle_vmdk(&file(".vmdk"), &id[..4])?;
+    let vhd = work.path().join("disk.vhd");
+    export::disk(raw, (Format::Vhd, IMPORTED_GIBIBYTES), None, &vhd)?;
+    settle_vhd(&vhd, &id[..16])?;
+    compress(&vhd, &file(".vhd.zst"))?;
+    let rig = work.path().join("rig");
+    image.built.copy_to(&rig.join("image"))?;
+    fs::write(image.file(&rig.join("image"), ".efi.sig"), signature)?;
+    pack(&rig, &file("-image.tar.gz"))
+}
+
+/// What is in a folder as a tar file, compressed if its name says so. Holes are found by content, whatever the file system.
+pub(super) fn pack(folder: &Path, out: &Path) -> anyhow::Result<()> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+        names.push(entry?.file_name());
+    }
+    names.sort();
+    let mut command = Command::new("tar");
+    command.args(host_tools::TAR_ALIKE).args([
+        "--format=gnu",
+        "--sparse",
+        "--hole-detection=raw",
+        "-caf",
+    ]);
+    host_tools::run("tar", command.arg(out).arg("-C").arg(folder).arg("--").args(names))
+}
+
+/// A disk is an image that is compressed already, and zeroes.
+fn compress(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let (source, target) = (File::open(from)?, File::create(to)?);
+    zstd::stream::copy_encode(source, target, 1).with_context(|| to.display().to_string())
+}
+
+/// Time, id and checksum of the footer (Virtual Hard Disk Image Format Specification, "Hard Disk Footer Format").
+fn settle_vhd(path: &Path, id: &[u8]) -> anyhow::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let at = file.metadata()?.len().saturating_sub(SECTOR_BYTES as u64);
+    let mut footer = [0; SECTOR_BYTES];
+    file.read_exact_at(&mut footer, at)?;
+    ensure!(footer.starts_with(b"conectix"), "qemu-img has written no VHD");
+    footer[24..28].fill(0);
+    footer[64..68].fill(0);
+    footer[68..84].copy_from_slice(id);
+    let sum: u32 = footer.iter().copied().map(u32::from).sum();
+    footer[64..68].copy_from_slice(&(!sum).to_be_bytes());
+    Ok(file.write_all_at(&footer, at)?)
+}
+
+/// The content id in the descriptor, whose place and length stand in the header (Virtual Disk Format 5.0, "Hosted Sparse Extents").
+fn settle_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let mut header = [0; SECTOR_BYTES];
+    file.read_exact_at(&mut header, 0)?;
+    let (at, sectors) = (u64_le(&header, 28)? * SECTOR_BYTES as u64, u64_le(&header, 36)?);
+    let mut descriptor = vec![0; usize::try_from(sectors)? * SECTOR_BYTES];
+    file.read_exact_at(&mut descriptor, at)?;
+    let text = std::str::from_utf8(&descriptor)?;
+    let (front, rest) = text.split_once("\nCID=").context("qemu-img has written no VMDK")?;
+    let (_, rest) = rest.split_once('\n').context("qemu-img has written no VMDK")?;
+    let mut settled =
+        format!("{front}\nCID={}\n{}", hex(id), rest.trim_end_matches('\0')).into_bytes();
+    settled.resize(descriptor.len(), 0);
+    Ok(file.write_all_at(&settled, at)?)
+}

@@ -1,0 +1,292 @@
+//! PID 1's part in upgrades: finds the partition with the version that runs, settles what other boots have left, lets the node prove that
+//! the version serves, and has another one booted.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use podium_init::flight_recorder::{self, FOLDER};
+use podium_init::os_image::{OsImageId, OsVersion};
+use podium_init::protocol::{OtherSlot, SlotsStatus, StateStatus};
+use podium_init::slots::{self, BootCounter, Partition, Slot};
+
+use crate::boot_assessment::{BootAssessment, Event, Verdict};
+use crate::console::chain;
+use crate::devices::firmware;
+use crate::disk::scan;
+use crate::hardware_wait;
+use crate::modules::ModuleLoader;
+
+const NO_UEFI: &str = "the machine was not started by UEFI, so it has no slots: install the disk image, and start it by UEFI";
+const NOT_COUNTED: &str = "the firmware does not count boots: it cannot write to its partition. Look for a newer firmware";
+
+/// The slots, and what is to become of the version that runs.
+#[derive(Debug, Default)]
+pub(crate) struct BootSlots {
+    running: OsImageId,
+    status: SlotsStatus,
+    /// While it is not decided whether the version stays.
+    trial: Option<BootAssessment>,
+    /// Why it cannot stay, whatever the node says.
+    hopeless: Option<String>,
+}
+
+/// The clock of a trial. Slow hardware is not the new version's fault, and would otherwise fail every upgrade.
+fn trial_time(uptime: Duration) -> Duration {
+    uptime.saturating_sub(hardware_wait::total())
+}
+
+impl BootSlots {
+    /// Looks for the version that runs and puts others to rest that were to run; what it found in a few words. `factor`: how much slower
+    /// than usual the machine is.
+    pub(crate) fn settle(
+        &mut self,
+        version: &str,
+        state: &StateStatus,
+        factor: u32,
+        modules: &mut ModuleLoader,
+    ) -> Result<String, String> {
+        self.running = OsImageId::running(version.parse().unwrap_or_default());
+        // Where there are no slots, nothing is on trial.
+        self.status = SlotsStatus { blessed: true, ..SlotsStatus::default() };
+        if !firmware::is_uefi() {
+            self.status.trouble = Some(NO_UEFI.to_owned());
+            return Ok("none, without UEFI".to_owned());
+        }
+        let partitions = partitions(state);
+        match find(&partitions, self.running) {
+            Ok(Some((path, mut partition, running))) => {
+                self.running = running;
+                let settled = slots::settle(partition.slots(), self.running);
+                let renamed = partition.rename(&settled.renames).map_err(|error| chain(&error));
+                let slots = partition.slots().to_vec();
+                self.status.partition = Some(path);
+                self.status.other = other(&slots, self.running, settled.failed);
+                if let Some(OtherSlot { failed: Some(failed), .. }) = &mut self.status.other
+                    && let Some((image, _)) = settled.failed
+                    && let Some(why) = flight_recorder::failure(Path::new(FOLDER), image)
+                {
+                    failed.push_str(&format!("; {why}"));
+                }
+                self.judge(&slots, factor);
+                renamed.map(|()| self.summary())
+            }
+            Ok(None) => {
+                let version = self.running.version;
+                let from = firmware::loader_partition(modules);
+                if partitions.iter().any(|it| from.is_some() && scan::partition_id(it) == from) {
+                    self.status.blessed = false;
+                    let why = format!("a power cut has taken the name of {version}");
+                    self.hopeless = Some(why.clone());
+                    return Err(why);
+                }
+                let trouble = format!(
+                    "{version} was started from elsewhere: no EFI system partition of this machine has it. Start the machine from its disk"
+                );
+                self.status.trouble = Some(trouble.clone());
+                Err(trouble)
+            }
+            Err(trouble) => {
+                self.status.trouble = Some(trouble.clone());
+                Err(trouble)
+            }
+        }
+    }
+
+    /// Whether the version that runs is blessed, can be, or never will.
+    fn judge(&mut self, slots: &[Slot], factor: u32) {
+        let own = slots.iter().find(|slot| slot.image == self.running);
+        self.status.blessed = own.is_some_and(|slot| slot.tries.is_none());
+        self.trial = None;
+        match own.and_then(|slot| slot.tries) {
+            None => {}
+            Some(BootCounter { done: 0, .. }) => self.status.trouble = Some(NOT_COUNTED.to_owned()),
+            Some(_) => {
+                let is_good = |slot: &Slot| slot.image != self.running && slot.tries.is_none();
+                self.trial = Some(BootAssessment::new(factor, slots.iter().any(is_good)));
+            }
+        }
+    }
+
+    fn summary(&self) -> String {
+        let SlotsStatus { trouble, blessed, other, .. } = &self.status;
+        let own = match (blessed, trouble) {
+            (true, _) => "is blessed".to_owned(),
+            (false, Some(trouble)) => format!("is not blessed: {trouble}"),
+            (false, None) => "is on trial".to_owned(),
+        };
+        let other = other.as_ref().map(|OtherSlot { version, failed }| {
+            let build = if *version == self.running.version { "another build of " } else { "" };
+            match failed {
+                Some(failed) => format!("; {build}{version} does not run: {failed}"),
+                None => format!("; {build}{version} rests"),
+            }
+        });
+        format!("{} {own}{}", self.running.version, other.unwrap_or_default())
+    }
+
+    pub(crate) fn status(&self) -> &SlotsStatus {
+        &self.status
+    }
+
+    /// Whether it is not decided yet if the version stays.
+    pub(crate) fn is_on_trial(&self) -> bool {
+        self.trial.is_some()
+    }
+
+    /// Tells the trial what happened, if there is one.
+    pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Verdict> {
+        if let Some(why) = self.hopeless.take() {
+            return Some(Verdict::GiveUp { why });
+        }
+        let verdict = self.trial.as_mut()?.step(trial_time(now), event)?;
+        self.trial = None;
+        Some(verdict)
+    }
+
+    /// When to come back with [`Event::Tick`].
+    pub(crate) fn next_wake(&self) -> Option<Duration> {
+        self.trial.as_ref()?.next_wake().map(|at| at.saturating_add(hardware_wait::total()))
+    }
+
+    /// Whether the watchdog may be fed.
+    pub(crate) fn may_go_on(&self, now: Duration) -> bool {
+        self.trial.as_ref().is_none_or(|trial| trial.may_go_on(trial_time(now)))
+    }
+
+    /// The version that runs stays.
+    pub(crate) fn bless(&mut self) -> Result<(), String> {
+        let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+        let blessed = self.open().and_then(|mut partition| {
+            let renames = slots::bless(partition.slots(), self.running);
+            partition.rename(&renames).map_err(|error| chain(&error))
+        });
+        self.status.blessed = blessed.is_ok();
+        self.status.trouble = blessed.clone().err();
+        blessed
+    }
+
+    /// Has another version booted next.
+    pub(crate) fn prefer(
+        &mut self,
+        wanted: OsVersion,
+        modules: &mut ModuleLoader,
+    ) -> Result<(), String> {
+        if !self.status.blessed {
+            return Err(format!("{} is not blessed", self.running));
+        }
+        let mut partition = self.open()?;
+        let wish = slots::prefer(partition.slots(), self.running, wanted)
+            .map_err(|error| error.to_string())?;
+        // First the variable: without the name that it gives, it means nothing.
+        if let Some(image) = &wish.once {
+            firmware::boot_once(modules, image)
+                .map_err(|error| format!("the firmware does not keep a variable: {error}"))?;
+        }
+        partition.rename(&wish.renames).map_err(|error| chain(&error))
+    }
+
+    fn open(&self) -> Result<Partition, String> {
+        let trouble = || self.status.trouble.clone().unwrap_or_else(|| NO_UEFI.to_owned());
+        let path = self.status.partition.as_ref().ok_or_else(trouble)?;
+        Partition::open(path).map_err(|error| format!("{}: {}", path.display(), chain(&error)))
+    }
+}
+
+/// All EFI system partitions, that of STATE's disk first.
+fn partitions(state: &StateStatus) -> Vec<PathBuf> {
+    let mut disks = scan::disks();
+    if let StateStatus::Mounted { device, .. } = state {
+        disks.sort_by_key(|disk| !device.starts_with(&disk.path));
+    }
+    scan::efi_partitions(&disks)
+}
+
+/// The partition that has this version. If none has, the first one that cannot be read is why.
+fn find(
+    partitions: &[PathBuf],
+    running: OsImageId,
+) -> Result<Option<(PathBuf, Partition, OsImageId)>, String> {
+    let mut trouble = None;
+    for path in partitions {
+        match Partition::open(path) {
+            Ok(partition) => {
+                if let Some(running) = slots::booted_from(partition.slots(), running) {
+                    return Ok(Some((path.clone(), partition, running)));
+                }
+            }
+            Err(error) => {
+                trouble = trouble.or(Some(format!("{}: {}", path.display(), chain(&error))));
+            }
+        }
+    }
+    trouble.map_or(Ok(None), Err)
+}
+
+/// The newest slot but the one that runs.
+fn other(
+    slots: &[Slot],
+    running: OsImageId,
+    failed: Option<(OsImageId, u16)>,
+) -> Option<OtherSlot> {
+    let image = slots.iter().map(|slot| slot.image).rfind(|image| *image != running)?;
+    let failed = failed.filter(|(which, _)| *which == image).map(|(_, times)| match times {
+        0 => "the boot manager has passed it by: its file is damaged".to_owned(),
+        1 => "tried once".to_owned(),
+        times => format!("tried {times} times"),
+    });
+    Some(OtherSlot { version: image.version, failed })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn slots(tries: [Option<BootCounter>; 2]) -> Vec<Slot> {
+        let versions = ["0.1.0", "0.2.0"].map(|text| text.parse().expect("a version"));
+        let slot = |(version, tries)| Slot {
+            image: OsImageId { version, build: None },
+            rebuild: false,
+            tries,
+            bytes: 1,
+        };
+        versions.into_iter().zip(tries).map(slot).collect()
+    }
+
+    /// What is said of a machine that runs the newer of two versions.
+    fn judged(tries: [Option<BootCounter>; 2]) -> BootSlots {
+        let slots = slots(tries);
+        let running = slots.last().expect("two slots").image;
+        let settled = slots::settle(&slots, running);
+        let other = other(&slots, running, settled.failed);
+        let status = SlotsStatus { other, ..SlotsStatus::default() };
+        let mut boots = BootSlots { running, status, ..BootSlots::default() };
+        boots.judge(&slots, 1);
+        boots
+    }
+
+    #[test]
+    fn a_version_with_a_counter_is_on_trial_if_the_firmware_counts() {
+        let tried = Some(BootCounter { left: 2, done: 1 });
+        let boots = judged([None, tried]);
+        assert_eq!(boots.summary(), "0.2.0 is on trial; 0.1.0 rests");
+        assert!(boots.is_on_trial() && !boots.may_go_on(Duration::from_secs(150)));
+        let alone = judged([Some(BootCounter::REST), tried]);
+        assert!(alone.may_go_on(Duration::from_secs(150)), "it would come back as it is");
+        let boots = judged([None, None]);
+        assert!(boots.status.blessed && !boots.is_on_trial());
+        let boots = judged([None, Some(BootCounter::NEW)]);
+        assert!(!boots.status.blessed && !boots.is_on_trial());
+        assert!(boots.summary().starts_with("0.2.0 is not blessed: the firmware does not count"));
+    }
+
+    #[test]
+    fn a_version_that_failed_is_told_with_its_tries() {
+        let failed = |tries| judged([Some(tries), None]).summary();
+        let after = |words| format!("0.2.0 is blessed; 0.1.0 does not run: {words}");
+        assert_eq!(failed(BootCounter { left: 0, done: 3 }), after("tried 3 times"));
+        assert_eq!(failed(BootCounter { left: 0, done: 1 }), after("tried once"));
+        let passed_by = after("the boot manager has passed it by: its file is damaged");
+        assert_eq!(failed(BootCounter::NEW), passed_by);
+        assert_eq!(failed(BootCounter::REST), "0.2.0 is blessed; 0.1.0 rests");
+    }
+}

@@ -1,0 +1,503 @@
+//! From what was written to what is meant: checks every value of a [`Document`] and reports all that are wrong.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+
+use super::document::{self, Document};
+use super::source_map::SourceMap;
+use super::{
+    API_VERSION, Cidr, Cluster, KIND, MachineConfig, Manifests, Overlay, PEER_PORT, PodSecurity,
+    Problem, TOKEN_MIN_BYTES, Timings, Token, UPGRADE_KEY_BYTES,
+};
+use crate::hardware::matches;
+
+mod images;
+mod machine;
+mod network;
+mod registries;
+mod selectors;
+
+/// SubjectPublicKeyInfo of an uncompressed P-256 key, up to the point itself (RFC 5480): the rest is always 65 bytes.
+const P256_HEADER: [u8; 26] = [
+    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
+    0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
+];
+const P256_POINT_BYTES: usize = 65;
+/// A pod network smaller than this has no room for two nodes; one wider than /8 cannot be meant.
+const POD_PREFIXES: std::ops::RangeInclusive<u8> = 8..=23;
+/// Room for the fixed addresses (.1 and .10) and some services; one wider than /8 cannot be meant.
+const SERVICE_PREFIXES: std::ops::RangeInclusive<u8> = 8..=26;
+/// More machines than this never form one cluster at once: only voters wait for each other.
+const EXPECT_MAX: u32 = 7;
+/// Detecting a silent node takes almost the minimum; more than an hour was not meant in seconds.
+const NODE_EVICTION_SECONDS_RANGE: [u32; 2] = [5, 3600];
+/// Less does not hold what a cluster of a few machines makes for itself and its events; more than 4 GiB was not meant in MiB.
+const STORE_MIB_RANGE: [u32; 2] = [8, 4096];
+/// Each write waits for more than half of the voters, and seven bear three deaths at once.
+const VOTERS_MAX: u32 = 7;
+/// Whoever lists more has no list of machines.
+const PEERS_MAX: usize = 32;
+/// Slower than this is a typing error rather than an emulator.
+const TIMING_FACTOR_MAX: u32 = 100;
+const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
+const NO_VALUE: &str = "has no value; set one or remove the key";
+/// Globs for optional fields where treating an empty value, such as an unset template variable, as absent would select other
+/// hardware or turn a protection off.
+const NEVER_EMPTY: [&str; 10] = [
+    "cluster.voterToken",
+    "cluster.joinToken",
+    "cluster.podSecurity",
+    "cluster.upgradeKeys",
+    "*machine.state.disk",
+    "*machine.state.encryption",
+    "*machine.network.link",
+    "*machine.network.links*.match",
+    "*machine.network.links*.match.*",
+    "*machine.network.links*.bond.links?*",
+];
+
+/// Where a config comes from, which decides how [`Validator::problem_if_new`] reports.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Origin {
+    New,
+    Stored,
+}
+
+/// OpenID Connect Discovery, 4: a URL by https with a host, without query and fragment.
+fn is_issuer(text: &str) -> bool {
+    let rest = text.strip_prefix("https://").unwrap_or_default();
+    let is_plain = |c: char| c.is_ascii_graphic() && !"?#\"\\<>".contains(c);
+    !rest.is_empty() && !rest.starts_with('/') && rest.chars().all(is_plain)
+}
+
+fn is_p256(der: &[u8]) -> bool {
+    der.len() == P256_HEADER.len().saturating_add(P256_POINT_BYTES) && der.starts_with(&P256_HEADER)
+}
+
+/// Collects problems while the values are read; a value that is wrong is replaced by something harmless.
+struct Validator<'a> {
+    outline: &'a SourceMap,
+    problems: Vec<Problem>,
+    origin: Origin,
+    warnings: Vec<Problem>,
+    /// The pod and Service ranges with their field names, once `cluster` is checked.
+    cluster_ranges: Vec<(&'static str, Cidr)>,
+    /// Whether programs before level 6 would refuse or misread how something is written.
+    has_level_6_notation: bool,
+}
+
+/// Returns the config and its warnings.
+pub(super) fn check(
+    document: Document,
+    outline: &SourceMap,
+    origin: Origin,
+) -> Result<(MachineConfig, Vec<Problem>), Vec<Problem>> {
+    let mut checker = Validator {
+        outline,
+        problems: Vec::new(),
+        origin,
+        warnings: Vec::new(),
+        cluster_ranges: Vec::new(),
+        has_level_6_notation: outline.has_empty_document(),
+    };
+    checker.expect_text("apiVersion", &document.api_version, API_VERSION);
+    checker.expect_text("kind", &document.kind, KIND);
+    let level = level(&document);
+    let cluster = checker.cluster(document.cluster);
+    let machine = checker.machine("machine", document.machine.unwrap_or_default());
+    let registries = checker.registries(document.registries);
+    let image_signatures = checker.image_signatures(document.image_signatures);
+    let netboot = document.netboot.map(|netboot| checker.newcomers(netboot.machine));
+    let factor = document.timings.and_then(|timings| timings.factor).unwrap_or(1);
+    checker.within("timings.factor", factor, 1, TIMING_FACTOR_MAX);
+    checker.empty_fields();
+    if checker.problems.is_empty() {
+        let config = MachineConfig {
+            cluster,
+            machine,
+            registries,
+            image_signatures,
+            timings: Timings { factor },
+            netboot,
+            level: if checker.has_level_6_notation { level.max(6) } else { level },
+        };
+        Ok((config, checker.warnings))
+    } else {
+        Err(checker.problems)
+    }
+}
+
+/// The lowest level whose programs read the document.
+fn level(document: &Document) -> u32 {
+    let cluster = &document.cluster;
+    if cluster.node_eviction_seconds.is_some()
+        || document.registries.iter().any(registries::needs_level_6)
+    {
+        return 6;
+    }
+    if cluster.join_token.is_some() || !document.image_signatures.is_empty() {
+        return 5;
+    }
+    let newcomers = document.netboot.as_ref().map(|netboot| &netboot.machine);
+    let mut disks = document.machine.iter().chain(newcomers).flat_map(|machine| &machine.disks);
+    if disks.any(|disk| disk.volumes.is_some()) {
+        return 4;
+    }
+    if !cluster.api_names.is_empty() || cluster.cloud_provider.is_some() {
+        return 4;
+    }
+    let is_third = cluster.voter_token.is_some()
+        || cluster.expect == Some(0)
+        || document.netboot.is_some()
+        || document.machine.as_ref().is_some_and(machine::needs_level_3);
+    match is_third {
+        true => 3,
+        false if cluster.pod_security.is_some() || cluster.issuer.is_some() => 2,
+        false => 1,
+    }
+}
+
+impl Validator<'_> {
+    fn problem(&mut self, field: impl Into<String>, reason: impl Into<String>) {
+        let field = field.into();
+        let line = self.outline.line_of(&field);
+        self.problems.push(Problem { field, line, reason: reason.into() });
+    }
+
+    /// Reports a mistake that an earlier release accepted. Every check that is added for an existing field must use this.
+    fn problem_if_new(&mut self, field: impl Into<String>, reason: impl Into<String>) {
+        self.problem(field, reason);
+        if matches!(self.origin, Origin::Stored) {
+            self.warnings.extend(self.problems.pop());
+        }
+    }
+
+    /// Returns `canonical`, and raises the config's level if it differs from what was written.
+    fn normalized(&mut self, written: &str, canonical: String) -> String {
+        self.has_level_6_notation |= written != canonical;
+        canonical
+    }
+
+    /// Base64 is often wrapped, or ends with a newline.
+    fn without_whitespace(&mut self, text: &str) -> String {
+        self.normalized(text, text.split_whitespace().collect())
+    }
+
+    fn empty_fields(&mut self) {
+        for field in self.outline.empty_fields() {
+            if NEVER_EMPTY.iter().any(|glob| matches(glob, field))
+                && self.problems.iter().all(|problem| problem.field != field)
+            {
+                self.problem_if_new(field, NO_VALUE);
+            }
+        }
+    }
+
+    /// Traffic to an address in the pod or Service range never reaches the machines' network.
+    fn outside_cluster_ranges(&mut self, field: &str, address: IpAddr) {
+        if let Some((name, range)) = self.cluster_ranges.iter().find(|(_, it)| it.contains(address))
+        {
+            let reason = format!(
+                "{address} lies in cluster.{name} {range}; choose a {name} outside the machines' network"
+            );
+            self.problem_if_new(field, reason);
+        }
+    }
+
+    fn expect_text(&mut self, field: &str, found: &str, wanted: &str) {
+        if found != wanted {
+            self.problem(field, format!("must be {wanted}, found {found:?}"));
+        }
+    }
+
+    fn within(&mut self, field: &str, found: u32, least: u32, most: u32) {
+        if found < least || found > most {
+            self.problem(field, format!("must be from {least} to {most}, found {found}"));
+        }
+    }
+
+    fn optional_within(&mut self, field: &str, found: Option<u32>, [least, most]: [u32; 2]) {
+        if let Some(found) = found {
+            self.within(field, found, least, most);
+        }
+    }
+
+    /// A DNS label (RFC 1123): what a host, a cluster and an object may be called.
+    fn label(&mut self, field: &str, name: &str) {
+        let edge =
+            |at: Option<char>| at.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+        let inner = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+        if name.len() > 63 || !inner || !edge(name.chars().next()) || !edge(name.chars().last()) {
+            let rule =
+                "must be 1 to 63 lower-case letters, digits and '-', with no '-' at either end";
+            self.problem(field, format!("{rule}, found {name:?}"));
+        }
+    }
+
+    fn parsed<T: FromStr>(&mut self, field: &str, text: &str) -> Option<T>
+    where
+        T::Err: std::fmt::Display,
+    {
+        text.parse()
+            .map_err(|error: T::Err| self.problem(field, format!("{error}, found {text:?}")))
+            .ok()
+    }
+
+    fn api_names(&mut self, names: Vec<String>) -> Vec<String> {
+        for (index, name) in names.iter().enumerate() {
+            if name.parse::<IpAddr>().is_err() {
+                let field = format!("cluster.apiNames[{index}]");
+                name.split('.').for_each(|label| self.label(&field, label));
+            }
+        }
+        names
+    }
+
+    fn is_external(&mut self, provider: Option<&str>) -> bool {
+        if let Some(provider) = provider {
+            self.expect_text("cluster.cloudProvider", provider, "external");
+        }
+        provider.is_some()
+    }
+
+    fn cluster(&mut self, cluster: document::Cluster) -> Cluster {
+        self.label("cluster.name", &cluster.name);
+        let (token, voter_token, join_token) = self.tokens(&cluster);
+        let admin_key = self.admin_key(&cluster.admin_key);
+        let expect = cluster.expect.unwrap_or(1);
+        self.within("cluster.expect", expect, 0, EXPECT_MAX);
+        let pods = Cidr::v4(Ipv4Addr::new(10, 244, 0, 0), 16);
+        let pod_cidr = self.range("cluster.podCIDR", cluster.pod_cidr, pods, POD_PREFIXES);
+        let services = Cidr::v4(Ipv4Addr::new(10, 96, 0, 0), 16);
+        let service_cidr =
+            self.range("cluster.serviceCIDR", cluster.service_cidr, services, SERVICE_PREFIXES);
+        if pod_cidr.overlaps(service_cidr) {
+            self.problem(
+                "cluster.serviceCIDR",
+                format!("{service_cidr} overlaps podCIDR {pod_cidr}"),
+            );
+        }
+        self.cluster_ranges = vec![("podCIDR", pod_cidr), ("serviceCIDR", service_cidr)];
+        let peers = self.peers(&cluster.peers);
+        let overlay = self.overlay(cluster.overlay.as_deref());
+        let manifests = Manifests::read(cluster.manifests.unwrap_or_default());
+        let manifests = manifests.unwrap_or_else(|reason| {
+            self.problem("cluster.manifests", reason);
+            Manifests::default()
+        });
+        self.optional_within("cluster.storeMiB", cluster.store_mib, STORE_MIB_RANGE);
+        let eviction = cluster.node_eviction_seconds;
+        self.optional_within("cluster.nodeEvictionSeconds", eviction, NODE_EVICTION_SECONDS_RANGE);
+        if let Some(voters) =
+            cluster.voters.filter(|it| !(1..=VOTERS_MAX).contains(it) || it % 2 == 0)
+        {
+            let reason = format!("must be an odd number from 1 to {VOTERS_MAX}, found {voters}");
+            self.problem("cluster.voters", reason);
+        }
+        let upgrade_keys = self.upgrade_keys(&cluster.upgrade_keys);
+        let pod_security = self.pod_security(cluster.pod_security.as_deref());
+        if let Some(issuer) = cluster.issuer.as_ref().filter(|issuer| !is_issuer(issuer)) {
+            let reason = format!("must be https://HOST, a path may follow, found {issuer:?}");
+            self.problem("cluster.issuer", reason);
+        }
+        let name = cluster.name;
+        Cluster {
+            name,
+            token,
+            voter_token,
+            join_token,
+            admin_key,
+            expect,
+            peers,
+            pod_cidr,
+            service_cidr,
+            overlay,
+            manifests,
+            store_mib: cluster.store_mib,
+            voters: cluster.voters,
+            upgrade_keys,
+            pod_security,
+            issuer: cluster.issuer,
+            api_names: self.api_names(cluster.api_names),
+            external_cloud: self.is_external(cluster.cloud_provider.as_deref()),
+            node_eviction_seconds: eviction,
+        }
+    }
+
+    fn pod_security(&mut self, text: Option<&str>) -> Option<PodSecurity> {
+        match text? {
+            "privileged" => Some(PodSecurity::Privileged),
+            "baseline" => Some(PodSecurity::Baseline),
+            "restricted" => Some(PodSecurity::Restricted),
+            other => {
+                let reason = format!("must be privileged, baseline or restricted, found {other:?}");
+                self.problem("cluster.podSecurity", reason);
+                None
+            }
+        }
+    }
+
+    fn overlay(&mut self, text: Option<&str>) -> Overlay {
+        match text {
+            None | Some("wireguard") => return Overlay::WireGuard,
+            Some("vxlan") => return Overlay::Vxlan,
+            Some("routes") => return Overlay::Routes,
+            Some(other) => self.problem(
+                "cluster.overlay",
+                format!("must be wireguard, vxlan or routes, found {other:?}"),
+            ),
+        }
+        Overlay::default()
+    }
+
+    fn peers(&mut self, peers: &[String]) -> Vec<SocketAddr> {
+        if peers.len() > PEERS_MAX {
+            let reason = format!("must be at most {PEERS_MAX} addresses, found {}", peers.len());
+            self.problem("cluster.peers", reason);
+        }
+        let mut addresses = Vec::new();
+        for (at, peer) in peers.iter().enumerate() {
+            let address = match peer.parse::<IpAddr>() {
+                Ok(address) => Some(SocketAddr::new(address, PEER_PORT)),
+                Err(_) => peer.parse::<SocketAddr>().ok().filter(|address| address.port() != 0),
+            };
+            let usable = address.filter(|it| !it.ip().is_unspecified() && !it.ip().is_multicast());
+            if let Some(address) = usable {
+                self.outside_cluster_ranges(&format!("cluster.peers[{at}]"), address.ip());
+            } else {
+                self.problem(
+                    format!("cluster.peers[{at}]"),
+                    format!(
+                        "must be a machine's address as 10.0.2.11 or 10.0.2.11:6444, found {peer:?}"
+                    ),
+                );
+            }
+            addresses.extend(usable);
+        }
+        addresses
+    }
+
+    /// The cluster's token, that of its voters, and the one to join by.
+    fn tokens(&mut self, cluster: &document::Cluster) -> (Token, Option<Token>, Option<Token>) {
+        let token = self.token("cluster.token", &cluster.token);
+        let voters = cluster.voter_token.as_ref().map(|it| self.token("cluster.voterToken", it));
+        if voters.as_ref() == Some(&token) {
+            self.problem(
+                "cluster.voterToken",
+                "must differ from cluster.token, which workers have",
+            );
+        }
+        let joins = cluster.join_token.as_ref().map(|it| self.token("cluster.joinToken", it));
+        if joins.is_some() && cluster.expect != Some(0) {
+            let reason = "needs `expect: 0`: the machine would form a cluster of its own";
+            self.problem("cluster.joinToken", reason);
+        }
+        (token, voters, joins)
+    }
+
+    /// The reason never repeats the token: it goes to a console that others may read.
+    fn token(&mut self, field: &str, text: &str) -> Token {
+        let bytes = URL_SAFE_NO_PAD
+            .decode(self.normalized(text, text.trim().to_owned()).trim_end_matches('='));
+        match bytes {
+            Err(_) => {
+                self.problem(field, "is not base64url (letters, digits, '-' and '_')");
+            }
+            Ok(bytes) if bytes.len() < TOKEN_MIN_BYTES => {
+                let least = TOKEN_MIN_BYTES * 8;
+                let found = bytes.len().saturating_mul(8);
+                self.problem(field, format!("must hold at least {least} bits, found {found}"));
+            }
+            Ok(bytes) => return Token(bytes),
+        }
+        Token(Vec::new())
+    }
+
+    fn admin_key(&mut self, text: &str) -> Vec<u8> {
+        match STANDARD.decode(self.without_whitespace(text)) {
+            Err(_) => self.problem("cluster.adminKey", "is not base64"),
+            Ok(der) if !is_p256(&der) => {
+                self.problem(
+                    "cluster.adminKey",
+                    "is not the SubjectPublicKeyInfo of an ECDSA P-256 key",
+                );
+            }
+            Ok(der) => return der,
+        }
+        Vec::new()
+    }
+
+    fn upgrade_keys(&mut self, keys: &[String]) -> Vec<[u8; UPGRADE_KEY_BYTES]> {
+        let mut found = Vec::new();
+        for (at, text) in keys.iter().enumerate() {
+            let text = self.without_whitespace(text);
+            match STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok()) {
+                Some(key) => found.push(key),
+                None => self.problem(
+                    format!("cluster.upgradeKeys[{at}]"),
+                    format!("is not {UPGRADE_KEY_BYTES} bytes in base64"),
+                ),
+            }
+        }
+        found
+    }
+
+    fn range(
+        &mut self,
+        field: &str,
+        text: Option<String>,
+        default: Cidr,
+        prefixes: std::ops::RangeInclusive<u8>,
+    ) -> Cidr {
+        let Some(text) = text else { return default };
+        let Some(cidr) = self.parsed::<Cidr>(field, &text) else { return default };
+        if !cidr.address.is_ipv4() {
+            self.problem(field, format!("must be IPv4, found {cidr}"));
+        } else if cidr.network() != cidr {
+            self.problem(
+                field,
+                format!("has host bits set: {} is the network of {cidr}", cidr.network()),
+            );
+        } else if !prefixes.contains(&cidr.prefix_length) {
+            let (least, most) = (prefixes.start(), prefixes.end());
+            self.problem(
+                field,
+                format!("must have a prefix from /{least} to /{most}, found {cidr}"),
+            );
+        } else {
+            return cidr;
+        }
+        default
+    }
+
+    /// A DNS name or an address.
+    fn host(&mut self, field: &str, host: &str) {
+        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':');
+        if host.is_empty() || host.len() > 253 || !host.chars().all(plain) {
+            self.problem(field, format!("must be a host name or an address, found {host:?}"));
+        }
+    }
+
+    fn certificates(&mut self, field: &str, pem: &str) {
+        if !pem.contains("-----BEGIN CERTIFICATE-") {
+            return self.problem(field, "holds no PEM certificate");
+        }
+        let is_intact = |block: &str| {
+            let body = block.split_once("\n-----END CERTIFICATE-----").map(|(body, _)| body);
+            let base64: String = body.unwrap_or_default().split_whitespace().collect();
+            STANDARD.decode(base64).is_ok_and(|der| !der.is_empty())
+        };
+        let mut headers = pem.lines().filter(|line| line.contains("BEGIN CERTIFICATE"));
+        if headers.any(|line| line.trim_end() != PEM_HEADER) {
+            let reason = format!(
+                "needs {PEM_HEADER} on a line of its own; write `|` after the key and indent all lines equally"
+            );
+            self.problem_if_new(field, reason);
+        } else if !pem.split(PEM_HEADER).skip(1).all(is_intact) {
+            self.problem_if_new(field, "holds a truncated or damaged PEM certificate");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! `imageSignatures`: who has to have signed which images.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use super::{Validator, is_p256};
+use crate::config::{ImageSignatures, document};
+
+impl Validator<'_> {
+    pub(super) fn image_signatures(
+        &mut self,
+        rules: Vec<document::ImageSignatures>,
+    ) -> Vec<ImageSignatures> {
+        let (mut seen, mut checked) = (BTreeSet::new(), Vec::new());
+        for (at, rule) in rules.into_iter().enumerate() {
+            let field = |name: &str| format!("imageSignatures[{at}].{name}");
+            let images = rule.images;
+            if !is_prefix(&images) {
+                let rule = "must be *, a registry as docker.io, or a path in one as docker.io/library, without a tag";
+                self.problem(field("images"), format!("{rule}, found {images:?}"));
+            } else if !seen.insert(images.clone()) {
+                let reason = format!("{images} is listed twice: put its keys together");
+                self.problem(field("images"), reason);
+            }
+            if rule.keys.is_empty() != rule.unsigned.unwrap_or_default() {
+                self.problem(field("keys"), "either keys or `unsigned: true` is needed, not both");
+            }
+            let mut keys = Vec::new();
+            for (number, pem) in rule.keys.iter().enumerate() {
+                match public_key(pem) {
+                    Some(key) => keys.push(key),
+                    None => self.problem(
+                        field(&format!("keys[{number}]")),
+                        "is not one public key of ECDSA P-256 in PEM, as in cosign.pub",
+                    ),
+                }
+            }
+            checked.push(ImageSignatures { images, keys });
+        }
+        checked
+    }
+}
+
+/// What references never begin with once they are written in full would be a rule for no image, and nobody would notice.
+fn is_prefix(text: &str) -> bool {
+    let mut parts = text.split('/');
+    let host = parts.next().unwrap_or_default();
+    let is_plain = |part: &str, more: &str| {
+        let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c);
+        !part.is_empty() && part.chars().all(fits)
+    };
+    let is_host = (host.contains(['.', ':']) || host == "localhost") && host != "index.docker.io";
+    text == "*" || (is_host && is_plain(host, ".-:") && parts.all(|part| is_plain(part, "._-")))
+}
+
+fn public_key(pem: &str) -> Option<Vec<u8>> {
+    let body = pem.trim().strip_prefix("-----BEGIN PUBLIC KEY-----")?;
+    let body: String = body.strip_suffix("-----END PUBLIC KEY-----")?.split_whitespace().collect();
+    STANDARD.decode(body).ok().filter(|der| is_p256(der))
+}

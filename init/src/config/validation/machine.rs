@@ -1,0 +1,216 @@
+//! The checks of `machine:`, but for its network. `at` is the path of what is checked.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use super::Validator;
+use crate::config::{Encryption, Install, Machine, Proxy, Storage, Taint, document};
+use crate::sealing;
+
+/// A partition's name has no more.
+const STORAGE_NAME_MAX: usize = 36;
+const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+/// Of Kubernetes' own labels, those that a node may give itself (`NodeRestriction`) and has not got already.
+const OWN_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+const OWN_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+
+/// Whether it says anything that programs before level 3 refuse.
+pub(super) fn needs_level_3(machine: &document::Machine) -> bool {
+    let state = |it: &document::State| it.encryption.is_some() || it.disk.is_none();
+    let network = |it: &document::Network| {
+        !it.links.is_empty() || (it.address.is_none() && !it.nameservers.is_empty())
+    };
+    machine.install.is_some()
+        || machine.state.as_ref().is_some_and(state)
+        || machine.network.as_ref().is_some_and(network)
+        || machine.certificates.is_some()
+        || machine.proxy.is_some()
+        || !(machine.disks.is_empty() && machine.sysctls.is_empty() && machine.modules.is_empty())
+        || !(machine.labels.is_empty() && machine.taints.is_empty())
+}
+
+impl Validator<'_> {
+    pub(super) fn machine(&mut self, at: &str, machine: document::Machine) -> Machine {
+        if let Some(hostname) = &machine.hostname {
+            self.label(&format!("{at}.hostname"), hostname);
+        }
+        let install = machine.install.map(|it| self.install(&format!("{at}.install"), it));
+        let state = machine.state.unwrap_or_default();
+        if let Some(disk) = &state.disk {
+            self.state_disk(&format!("{at}.state.disk"), disk, install.is_some());
+        }
+        let encryption = state.encryption;
+        let encryption =
+            encryption.map(|it| self.encryption(&format!("{at}.state.encryption"), &it));
+        let disks = self.disks(&format!("{at}.disks"), machine.disks);
+        let network = machine.network.map(|it| self.network(&format!("{at}.network"), it));
+        let time_servers = machine.time.map(|time| time.servers).unwrap_or_default();
+        for (number, server) in time_servers.iter().enumerate() {
+            self.host(&format!("{at}.time.servers[{number}]"), server);
+        }
+        if let Some(pem) = &machine.certificates {
+            self.certificates(&format!("{at}.certificates"), pem);
+        }
+        self.node_labels(&format!("{at}.labels"), &machine.labels);
+        Machine {
+            hostname: machine.hostname,
+            install,
+            state_disk: state.disk,
+            encryption,
+            disks,
+            network: network.unwrap_or_default(),
+            time_servers,
+            sysctls: self.sysctls(&format!("{at}.sysctls"), machine.sysctls),
+            modules: machine.modules.iter().map(|name| name.replace('-', "_")).collect(),
+            certificates: machine.certificates,
+            proxy: machine.proxy.map(|proxy| self.proxy(&format!("{at}.proxy"), proxy)),
+            labels: machine.labels,
+            taints: self.taints(&format!("{at}.taints"), machine.taints),
+        }
+    }
+
+    /// `netboot.machine`, which is for many.
+    pub(super) fn newcomers(&mut self, machine: document::Machine) -> Machine {
+        let machine = self.machine("netboot.machine", machine);
+        if machine.install.is_none() {
+            self.problem(
+                "netboot.machine.install",
+                "is missing: `install: {disk: {}}` takes any blank disk",
+            );
+        }
+        if machine.hostname.is_some() {
+            self.problem("netboot.machine.hostname", "would be the name of all of them");
+        }
+        if machine.network.links.iter().any(|link| !link.addressing.addresses.is_empty()) {
+            self.problem(
+                "netboot.machine.network",
+                "has a fixed address, which all of them would have",
+            );
+        }
+        machine
+    }
+
+    fn install(&mut self, at: &str, install: document::Install) -> Install {
+        if let Some(url) = &install.image
+            && !url.starts_with("https://")
+            && !url.starts_with("http://")
+        {
+            self.problem(format!("{at}.image"), format!("must be a URL, found {url:?}"));
+        }
+        let disk = self.drives(&format!("{at}.disk"), install.disk);
+        Install { disk, wipe: install.wipe == Some(true), image: install.image }
+    }
+
+    fn state_disk(&mut self, at: &str, disk: &str, installs: bool) {
+        if !disk.starts_with("/dev/") || disk.contains("..") || disk.len() <= "/dev/".len() {
+            self.problem(at, format!("must be a disk as /dev/vda, found {disk:?}"));
+        } else if installs {
+            self.problem(at, "must be left out: STATE is on the disk of `install`");
+        } else {
+            self.device_path(at, disk);
+        }
+    }
+
+    fn encryption(&mut self, at: &str, encryption: &document::Encryption) -> Encryption {
+        let text = self.without_whitespace(&encryption.recovery_key);
+        let key = STANDARD.decode(text).ok().and_then(|it| it.try_into().ok());
+        let key = key.filter(|key| !sealing::is_weak(*key));
+        if key.is_none() {
+            let reason = "is not what `podium machine recovery-key` prints";
+            self.problem(format!("{at}.recoveryKey"), reason);
+        }
+        Encryption { recovery_key: key.unwrap_or_default(), tpm: encryption.tpm != Some(false) }
+    }
+
+    fn disks(&mut self, at: &str, disks: Vec<document::Storage>) -> Vec<Storage> {
+        let mut names = BTreeSet::new();
+        let check = |(number, document::Storage { name, disk, volumes })| {
+            let field = format!("{at}[{number}].name");
+            self.label(&field, &name);
+            if name.len() > STORAGE_NAME_MAX || !names.insert(name.clone()) {
+                let reason = format!("must be no other's, and at most {STORAGE_NAME_MAX} letters");
+                self.problem(field, reason);
+            }
+            let disk = self.drives(&format!("{at}[{number}].disk"), disk);
+            Storage { name, disk, volumes: volumes.unwrap_or_default() }
+        };
+        disks.into_iter().enumerate().map(check).collect()
+    }
+
+    /// As sysctl(8) has it, a `/` in a name stands for a dot in a file's: `net.ipv4.conf.bond0/20.rp_filter`.
+    fn sysctls(&mut self, at: &str, all: BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let is_word = |word: &str| {
+            word.starts_with(|c: char| c.is_ascii_alphanumeric())
+                && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-/".contains(c))
+        };
+        let file = |(name, value): (String, String)| {
+            if !name.split('.').all(is_word) {
+                self.problem(format!("{at}.{name}"), "is no name as vm.swappiness");
+            }
+            let words: Vec<String> = name.split('.').map(|word| word.replace('/', ".")).collect();
+            (words.join("/"), value)
+        };
+        all.into_iter().map(file).collect()
+    }
+
+    /// The reason never repeats the URL, in which a password may be.
+    fn proxy(&mut self, at: &str, proxy: document::Proxy) -> Proxy {
+        let host = proxy.url.strip_prefix("http://").or(proxy.url.strip_prefix("https://"));
+        if host.is_none_or(|host| host.is_empty() || !host.chars().all(|c| c.is_ascii_graphic())) {
+            self.problem(format!("{at}.url"), "must be http://[name:password@]host:port");
+        }
+        if !proxy.except.iter().flat_map(|it| it.chars()).all(|c| c.is_ascii_graphic()) {
+            self.problem(format!("{at}.except"), "must be hosts, domains and networks");
+        }
+        Proxy { url: proxy.url, except: proxy.except }
+    }
+
+    fn node_labels(&mut self, at: &str, labels: &BTreeMap<String, String>) {
+        for (key, value) in labels {
+            let field = format!("{at}.{key}");
+            self.key_and_value(&field, key, value);
+            let domain = key.split_once('/').map_or("", |(domain, _)| domain);
+            let within = |of: &str| domain == of || domain.ends_with(&format!(".{of}"));
+            let is_own = OWN_LABELS.contains(&key.as_str()) || OWN_DOMAINS.into_iter().any(within);
+            if !is_own && (within("kubernetes.io") || within("k8s.io")) {
+                self.problem(field, "is an administrator's to give: use `kubectl label node`");
+            }
+        }
+    }
+
+    fn taints(&mut self, at: &str, taints: Vec<document::Taint>) -> Vec<Taint> {
+        let check = |(number, document::Taint { key, value, effect })| {
+            let value = value.unwrap_or_default();
+            self.key_and_value(&format!("{at}[{number}]"), &key, &value);
+            if !EFFECTS.contains(&effect.as_str()) {
+                let reason = format!("must be one of {}, found {effect:?}", EFFECTS.join(", "));
+                self.problem(format!("{at}[{number}].effect"), reason);
+            }
+            Taint { key, value, effect }
+        };
+        taints.into_iter().enumerate().map(check).collect()
+    }
+
+    /// What the API would refuse would keep the Node from being written.
+    fn key_and_value(&mut self, at: &str, key: &str, value: &str) {
+        let is_name = |text: &str, inside: &str| {
+            let edge = |c: char| c.is_ascii_alphanumeric();
+            text.len() <= 63
+                && text.starts_with(edge)
+                && text.ends_with(edge)
+                && text.chars().all(|c| edge(c) || inside.contains(c))
+        };
+        let is_domain = |it: &str| {
+            it.len() <= 253 && it == it.to_lowercase() && it.split('.').all(|it| is_name(it, "-"))
+        };
+        let is_key = match key.split_once('/') {
+            Some((domain, name)) => is_domain(domain) && is_name(name, "-_."),
+            None => is_name(key, "-_."),
+        };
+        if !is_key || !(value.is_empty() || is_name(value, "-_.")) {
+            self.problem(at, "key and value must be at most 63 letters, digits and inner '-', '_', '.'; a domain and '/' may be in front of the key");
+        }
+    }
+}

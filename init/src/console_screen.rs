@@ -1,0 +1,226 @@
+//! The machine at a glance, for who stands in front of it.
+//!
+//! A screen always shows it. A serial line is a log, and has it among its lines: when the machine first waits for somebody or is
+//! ready, and whenever Enter is pressed.
+
+use std::fs::File;
+use std::io::{ErrorKind, IsTerminal as _, Read as _, Write as _};
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::time::Duration;
+
+use podium_init::protocol::{NodeReport, PhaseOutcome, SlotsStatus, StateStatus, Status};
+use rustix::fs::OFlags;
+
+use crate::console::{last_warning, uptime};
+use crate::init::Init;
+use crate::install::Installer;
+
+/// What the smallest screen has.
+const COLUMNS: usize = 79;
+/// Where values begin.
+const INDENT: usize = 12;
+/// Phases that fail without STATE, which the row of the disk says once.
+const NEED_STATE: [&str; 3] = ["state", "recorder", "slots"];
+/// A line that echoes what it is sent would ask for ever.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Where the page is shown.
+#[derive(Debug, Default)]
+pub(crate) struct ConsoleScreen {
+    screen: Option<File>,
+    /// What it has.
+    shown: Vec<String>,
+    /// The console, for its Enter.
+    keyboard: Option<File>,
+    is_asked: bool,
+    /// When the console last had it, and the node's role then.
+    printed: Option<(Duration, String)>,
+}
+
+impl ConsoleScreen {
+    pub(crate) fn open() -> Self {
+        let open = |path: &str| {
+            let flags = (OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed();
+            File::options().read(true).write(true).custom_flags(flags).open(path).ok()
+        };
+        Self { screen: open("/dev/tty1"), keyboard: open("/dev/console"), ..Self::default() }
+    }
+
+    /// Readable when Enter was pressed.
+    pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
+        self.keyboard.as_ref().map(File::as_fd)
+    }
+
+    /// Takes what was typed, which means nothing else.
+    pub(crate) fn hear(&mut self) {
+        let is_gone = |keyboard: &mut File| match keyboard.read(&mut [0; 256]) {
+            Err(error) if error.kind() != ErrorKind::WouldBlock => true,
+            _ => !keyboard.is_terminal(),
+        };
+        self.is_asked = self.keyboard.take_if(is_gone).is_none()
+            && self.printed.as_ref().is_none_or(|(at, _)| uptime() > at.saturating_add(PAUSE));
+    }
+}
+
+/// Shows what has changed.
+pub(crate) fn show(init: &mut Init) {
+    let status = init.status();
+    let cluster = init.config.get().map(|config| config.cluster.name.as_str());
+    let lines = draw(&status, cluster, &init.installer, last_warning());
+    let page = &mut init.page;
+    let is_settled = |it: &&NodeReport| it.ready || it.role == "maintenance";
+    let role = status.node.report.as_ref().filter(is_settled).map(|report| report.role.clone());
+    let before = page.printed.as_ref().map(|(_, role)| role.clone());
+    if std::mem::take(&mut page.is_asked) || (role.is_some() && role != before) {
+        podium_init::stderr::write(format!("\r\n{}\r\n\r\n", lines.join("\r\n")).as_bytes());
+        page.printed = Some((uptime(), role.or(before).unwrap_or_default()));
+    }
+    if let Some(screen) = page.screen.as_mut().filter(|_| lines != page.shown) {
+        // No cursor, home, each line cleared behind its end, and all below the last.
+        let _ = write!(screen, "\x1b[?25l\x1b[H{}\x1b[J", lines.join("\x1b[K\r\n"));
+        page.shown = lines;
+    }
+}
+
+fn draw(
+    status: &Status,
+    cluster: Option<&str>,
+    installer: &Installer,
+    warning: Option<String>,
+) -> Vec<String> {
+    let report = status.node.report.as_ref();
+    let role = match (installer, report) {
+        (Installer::Due(_), _) => "about to install".to_owned(),
+        (Installer::Writing { disk, .. }, _) => format!("installing to {disk}"),
+        (Installer::Refused(why), _) => why.clone(),
+        (Installer::Idle, None) => "none yet".to_owned(),
+        (Installer::Idle, Some(it)) if it.ready => format!("{}, ready: {}", it.role, it.message),
+        (Installer::Idle, Some(it)) if it.role.is_empty() => it.message.clone(),
+        (Installer::Idle, Some(it)) => format!("{}: {}", it.role, it.message),
+    };
+    let config = cluster.zip(status.config.source).map(|(cluster, source)| {
+        let how =
+            if status.config.on_trial { "on trial".to_owned() } else { format!("from {source}") };
+        format!("{cluster}, by config {} {how}", status.config.digest)
+    });
+    let mut rows = vec![
+        (
+            "version",
+            format!("{}, {}; Linux {}", status.version, slot(&status.slots), status.kernel),
+        ),
+        ("cluster", config.unwrap_or_else(|| "none".to_owned())),
+        ("role", role),
+    ];
+    let missing = report.map(|report| report.missing.join(", ")).filter(|it| !it.is_empty());
+    rows.extend(missing.map(|missing| ("missing", missing)));
+    for link in &status.network.links {
+        let addresses: Vec<String> = link.addresses.iter().map(ToString::to_string).collect();
+        let has = match (link.carrier, addresses.is_empty()) {
+            (false, _) => "no cable".to_owned(),
+            (true, true) => "no address".to_owned(),
+            (true, false) => addresses.join(" "),
+        };
+        let mac = link.mac.map(|byte| format!("{byte:02x}")).join(":");
+        rows.push((&link.name, format!("{has} ({mac})")));
+    }
+    rows.push(("disk", disk(&status.state)));
+    let phases = status.phases.iter().map(|it| format!("{}:{}", it.name, it.took.as_millis()));
+    rows.push(("boot, ms", phases.collect::<Vec<_>>().join(" ")));
+    let has_state = matches!(status.state, StateStatus::Mounted { .. });
+    let failed = status.phases.iter().filter(|phase| phase.outcome == PhaseOutcome::Failed);
+    let failed = failed.filter(|phase| has_state || !NEED_STATE.contains(&phase.name.as_str()));
+    rows.extend(failed.map(|phase| ("failed", format!("{}: {}", phase.name, phase.detail))));
+    rows.push(("last error", warning.unwrap_or_else(|| "none".to_owned())));
+
+    let name = report.map_or(&status.hostname, |report| &report.name);
+    let head = [format!(" Podium: {name}"), format!(" {}", "=".repeat(COLUMNS - 1))];
+    head.into_iter().chain(rows.iter().flat_map(|(name, value)| wrap(name, value))).collect()
+}
+
+fn slot(slots: &SlotsStatus) -> String {
+    let own = match (&slots.partition, slots.blessed) {
+        (None, _) => "in no slot",
+        (Some(_), true) => "stays",
+        (Some(_), false) => "on trial",
+    };
+    match &slots.other {
+        Some(other) if other.failed.is_some() => format!("{own} ({} has failed)", other.version),
+        Some(other) => format!("{own} (other slot: {})", other.version),
+        None => own.to_owned(),
+    }
+}
+
+fn disk(state: &StateStatus) -> String {
+    match state {
+        StateStatus::Mounted { device, size_bytes, encrypted, .. } => {
+            let how = if *encrypted { "encrypted" } else { "not encrypted" };
+            format!("{device}, {:.1} GB, {how}", *size_bytes as f64 / 1e9)
+        }
+        StateStatus::Locked { reason, .. } => format!("locked: {reason}"),
+        StateStatus::Refused { reason } => format!("no STATE: {reason}"),
+        StateStatus::Pending => "no STATE yet".to_owned(),
+    }
+}
+
+/// A name, and beside it as many lines as its value needs. Others have said some of it, and do not get to move the cursor.
+fn wrap(name: &str, value: &str) -> Vec<String> {
+    let mut lines = vec![format!(" {name:<width$}", width = INDENT - 2)];
+    for word in value.split(|c: char| c.is_whitespace() || c.is_control()) {
+        match lines.last_mut() {
+            Some(line) if line.len().saturating_add(word.len()) < COLUMNS => {
+                *line += &format!(" {word}");
+            }
+            _ => lines.push(format!("{:INDENT$}{word}", "")),
+        }
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_init::protocol::LinkStatus;
+
+    use super::*;
+
+    #[test]
+    fn the_page_says_what_an_operator_asks_first() {
+        let mut status = Init::new().status();
+        (status.version, status.kernel) = ("0.2.0".to_owned(), "6.12".to_owned());
+        status.slots.partition = Some("/dev/sda1".into());
+        let addresses = vec!["10.0.0.5/24".parse().expect("an address")];
+        let (name, lease) = ("bond0".to_owned(), String::new());
+        status.network.links.push(LinkStatus {
+            name,
+            mac: [2; 6],
+            mtu: 0,
+            carrier: true,
+            addresses,
+            lease,
+        });
+        status.node.report = Some(NodeReport {
+            ready: true,
+            name: "n1".to_owned(),
+            message: "https://10.0.0.5:6443".to_owned(),
+            role: "voter".to_owned(),
+            missing: vec!["n3".to_owned()],
+            ..NodeReport::default()
+        });
+        let warning = format!("\x1b[2J{}", " word".repeat(14));
+        let lines = draw(&status, None, &Installer::Idle, Some(warning));
+        let lines: Vec<_> = lines.iter().map(|line| line.trim_end()).collect();
+        assert_eq!(lines[0], " Podium: n1");
+        let expected = [
+            " version    0.2.0, on trial; Linux 6.12",
+            " cluster    none",
+            " role       voter, ready: https://10.0.0.5:6443",
+            " missing    n3",
+            " bond0      10.0.0.5/24 (02:02:02:02:02:02)",
+            " disk       no STATE yet",
+            " boot, ms",
+            " last error  [2J word word word word word word word word word word word word",
+            "            word word",
+        ];
+        assert_eq!(lines[2..], expected);
+    }
+}

@@ -1,0 +1,147 @@
+//! An encrypted STATE: a head in the partition's first sector, and behind its first megabyte the file system, through dm-crypt.
+//!
+//! The head has no key, only what leads to it ([`podium_init::sealing`]). It is one sector, so a power cut leaves the old one or the new.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use podium_init::config::Encryption;
+use podium_init::device_mapper::{DeviceMapper, Target};
+use podium_init::{os_image, sealing};
+use serde::{Deserialize, Serialize};
+
+use super::gpt::SECTOR;
+use super::scan;
+use crate::devices::tpm::{SealedSecret, Tpm, TpmError};
+use crate::modules::{ModuleList, ModuleLoader};
+
+#[cfg(test)]
+mod tests;
+
+const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
+const HEAD_BYTES: usize = 512;
+/// Where the file system begins.
+const OFFSET_SECTORS: u64 = 2048;
+
+/// Why STATE is not encrypted, or not opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VaultError {
+    #[error("this image cannot encrypt: build it with --hardware metal")]
+    NoDriver,
+    #[error("it is not sealed to a TPM")]
+    NotSealed,
+    #[error("the TPM has given another secret")]
+    Another,
+    #[error(transparent)]
+    Tpm(#[from] TpmError),
+    #[error("writing the head of the encrypted STATE")]
+    Head(#[source] io::Error),
+    #[error("setting up dm-crypt")]
+    Map(#[source] io::Error),
+}
+
+/// What dm-crypt's key is made of.
+pub(crate) struct Secret(pub(crate) [u8; 32]);
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("Secret")
+    }
+}
+
+impl Secret {
+    fn derive(&self, purpose: &str) -> [u8; 32] {
+        sealing::sha256(&[purpose.as_bytes(), &self.0])
+    }
+}
+
+/// The partition's first sector, behind [`MAGIC`], in postcard.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct EncryptionHeader {
+    pub(crate) challenge: [u8; 32],
+    /// By which the secret is known.
+    check: [u8; 32],
+    sealed: Option<SealedSecret>,
+}
+
+impl EncryptionHeader {
+    /// For a new STATE. Nothing is written: so this also shows whether the machine could.
+    pub(crate) fn new(
+        encryption: &Encryption,
+        modules: &mut ModuleLoader,
+    ) -> Result<(Self, Secret), VaultError> {
+        control(modules)?;
+        let mut random = [0; 32];
+        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())
+            .map_err(|error| VaultError::Head(error.into()))?;
+        let (challenge, secret) = sealing::new_secret(random, encryption.recovery_key);
+        let sealed = encryption.tpm.then(|| Tpm::open()?.seal(&secret)).transpose()?;
+        let secret = Secret(secret);
+        Ok((Self { challenge, check: secret.derive("check"), sealed }, secret))
+    }
+
+    /// That of a partition; none if it is not encrypted.
+    pub(crate) fn read(device: &Path) -> io::Result<Option<Self>> {
+        let mut sector = [0; HEAD_BYTES];
+        File::open(device)?.read_exact_at(&mut sector, 0)?;
+        let head = sector.strip_prefix(MAGIC).map(postcard::from_bytes);
+        head.transpose().map_err(io::Error::other)
+    }
+
+    pub(crate) fn write(&self, device: &Path) -> Result<(), VaultError> {
+        let write = || {
+            let mut sector = [0; HEAD_BYTES];
+            postcard::to_slice(&(MAGIC, self), &mut sector).map_err(io::Error::other)?;
+            let file = File::options().write(true).open(device)?;
+            file.write_all_at(&sector, 0)?;
+            file.sync_all()
+        };
+        write().map_err(VaultError::Head)
+    }
+
+    pub(crate) fn fits(&self, secret: &Secret) -> bool {
+        secret.derive("check") == self.check
+    }
+
+    /// The secret, from the TPM.
+    pub(crate) fn unseal(&self) -> Result<Secret, VaultError> {
+        let sealed = self.sealed.as_ref().ok_or(VaultError::NotSealed)?;
+        let secret = Tpm::open()?.unseal(sealed)?.try_into().ok().map(Secret);
+        secret.filter(|secret| self.fits(secret)).ok_or(VaultError::Another)
+    }
+
+    /// To the TPM and the signer of now, if it was sealed at all.
+    pub(crate) fn seal_again(&mut self, secret: &Secret) -> Result<(), VaultError> {
+        if let Some(sealed) = &mut self.sealed {
+            *sealed = Tpm::open()?.seal(&secret.0)?;
+        }
+        Ok(())
+    }
+}
+
+/// The device that has the partition's file system in the clear.
+pub(crate) fn open(
+    device: &Path,
+    secret: &Secret,
+    modules: &mut ModuleLoader,
+) -> Result<PathBuf, VaultError> {
+    let sectors =
+        ((scan::bytes_of(device) / SECTOR).saturating_sub(OFFSET_SECTORS) / 8).saturating_mul(8);
+    let target = Target { kind: "crypt".to_owned(), sectors, text: crypt_table(device, secret) };
+    let mapped = control(modules)?.create("state", &target).map_err(VaultError::Map)?;
+    Ok(format!("/dev/dm-{}", rustix::fs::minor(mapped)).into())
+}
+
+fn crypt_table(device: &Path, secret: &Secret) -> String {
+    // XTS takes two keys.
+    let key = os_image::hex(&[secret.derive("data"), secret.derive("tweak")].concat());
+    format!("aes-xts-plain64 {key} 0 {} {OFFSET_SECTORS} 1 sector_size:4096", device.display())
+}
+
+fn control(modules: &mut ModuleLoader) -> Result<DeviceMapper, VaultError> {
+    // Without what is needed of it, there is no such device, or no such target.
+    modules.load_list(ModuleList::Encryption);
+    DeviceMapper::open().map_err(|_| VaultError::NoDriver)
+}

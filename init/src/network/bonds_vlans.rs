@@ -1,0 +1,86 @@
+//! Makes the links that a config names of the ports that there are: bonds, and VLANs on either. What they are given is
+//! [`super::links`]' business.
+
+use podium_init::config::{Addressing, LinkKind, Network};
+use podium_init::hardware::NetworkPort;
+use podium_link::netlink::{Link, Netlink, NetlinkError};
+
+use super::links::report_error;
+
+/// What a port has that no config has touched.
+const ETHERNET_MTU: u32 = 1500;
+
+/// The kernel's index of a link, and what that is to be given.
+pub(super) type DesiredLink = (u32, Addressing);
+
+/// Makes what is missing and can be made, and gives the links that there are, in the config's order. What a card refuses is reported,
+/// and costs the machine no other link.
+pub(super) fn build(
+    netlink: &mut Netlink,
+    network: &Network,
+) -> Result<Vec<DesiredLink>, NetlinkError> {
+    let present = netlink.links()?;
+    let physical = || present.iter().filter(|link| is_port(link));
+    if network.links.is_empty() {
+        let dhcp = Addressing { dhcp: true, ..Addressing::default() };
+        return Ok(physical().map(|link| (link.index, dhcp.clone())).collect());
+    }
+    let ports: Vec<NetworkPort> =
+        physical().filter_map(|link| NetworkPort::named(&link.name)).collect();
+    let link_of = |port: &NetworkPort| physical().find(|link| link.name == port.name);
+    let tried = |done: Result<(), NetlinkError>| done.unwrap_or_else(|error| report_error(&error));
+    let mut made: Vec<Option<u32>> = Vec::new();
+    for (link, ports) in network.links.iter().zip(network.assign(&ports)) {
+        let found = match link.kind {
+            LinkKind::Port(_) => ports.first().and_then(|port| link_of(port)).cloned(),
+            LinkKind::Bond { mode, .. } => {
+                tried(netlink.add_bond(&link.name, mode));
+                let bond = netlink.link(&link.name)?;
+                let free = ports.into_iter().filter(|port| !port.is_bonded).filter_map(link_of);
+                for (port, bond) in free.zip(bond.iter().cycle()) {
+                    tried(netlink.join_bond(port.index, bond.index));
+                }
+                bond
+            }
+            LinkKind::Vlan { id, parent } => {
+                if let Some(Some(parent)) = made.get(parent) {
+                    tried(netlink.add_vlan(&link.name, *parent, id));
+                }
+                netlink.link(&link.name)?
+            }
+        };
+        // Before anything is made on it, which cannot have larger packets.
+        if let (Some(found), Some(mtu)) = (&found, link.addressing.mtu)
+            && found.mtu != mtu
+        {
+            tried(netlink.set_mtu(found.index, mtu));
+        }
+        made.push(found.map(|found| found.index));
+    }
+    let all = made.into_iter().zip(&network.links);
+    Ok(all.filter_map(|(index, link)| Some((index?, link.addressing.clone()))).collect())
+}
+
+/// Takes away what another config has made, so that the links are as after a boot: what works now will work then.
+pub(super) fn clear(netlink: &mut Netlink) -> Result<(), NetlinkError> {
+    let present = netlink.links()?;
+    for link in present.iter().filter(|it| matches!(it.kind.as_deref(), Some("bond" | "vlan"))) {
+        netlink.delete_link(link.index)?;
+    }
+    for port in present.iter().filter(|link| is_port(link)) {
+        // With it go its routes, and the addresses of IPv6.
+        netlink.set_up(port.index, false)?;
+        for address in netlink.addresses(port.index)? {
+            netlink.delete_address(port.index, address)?;
+        }
+        if port.mtu != ETHERNET_MTU {
+            netlink.set_mtu(port.index, ETHERNET_MTU)?;
+        }
+    }
+    Ok(())
+}
+
+/// Virtual links (bridges, veths, overlays) belong to the node.
+fn is_port(link: &Link) -> bool {
+    link.ethernet && link.kind.is_none()
+}

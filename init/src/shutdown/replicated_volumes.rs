@@ -1,0 +1,43 @@
+//! The end of mirrored volumes that the node has left open or offered. A gate that holds writes would hold up every `sync`, and
+//! `reboot(2)` itself; an offer keeps a file of STATE open for writing.
+
+use std::fs;
+use std::path::Path;
+
+use podium_init::device_mapper::DeviceMapper;
+use podium_init::replicated_volumes::{ARRAY, GATE, OFFER, TARGET, named, shut_offer};
+
+const DEVICES: &str = "/sys/block";
+
+/// No gate holds anything any more. A write that a copy lacks is acknowledged from now on, so all processes must have been killed.
+pub(super) fn release_gates() {
+    let Ok(mapper) = DeviceMapper::open() else { return };
+    for gate in gates() {
+        // One that was given up understands nothing, and holds nothing.
+        let _ = mapper.tell(&gate, "fail_if_no_path");
+    }
+}
+
+/// Lets the files of copies go, as far as nobody has their volumes mounted. Writers on other machines notice at once.
+pub(super) fn take_down() {
+    if podium_init::native::is_native() {
+        // sysfs lists the host's arrays.
+        return;
+    }
+    for offer in named(&Path::new(TARGET).join("subsystems"), OFFER) {
+        let _ = shut_offer(&offer);
+    }
+    for array in named(Path::new(DEVICES), ARRAY) {
+        let _ = fs::write(Path::new(DEVICES).join(array).join("md/array_state"), "clear");
+    }
+    let Ok(mapper) = DeviceMapper::open() else { return };
+    for gate in gates() {
+        let _ = mapper.remove(&gate);
+    }
+}
+
+fn gates() -> impl Iterator<Item = String> {
+    let devices = named(Path::new(DEVICES), "dm-").into_iter();
+    let names = devices.filter_map(|it| fs::read_to_string(format!("{DEVICES}/{it}/dm/name")).ok());
+    names.map(|name| name.trim_end().to_owned()).filter(|name| name.starts_with(GATE))
+}

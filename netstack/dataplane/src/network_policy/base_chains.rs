@@ -1,0 +1,395 @@
+//! The sets and chains that every filter has, whatever its pods are allowed.
+//!
+//! ```text
+//! arriving (before conntrack)  a pod's link . source not in "links" → dropped;  tunnels between nodes are not tracked
+//! entering (before services)   to a pod's or a Service's address → "inward": from no pod, tunnel or node → dropped
+//! input                        VXLAN from no node → dropped;  what a pod begins → copies, "sender";  "judged"
+//! forward                      marked → passes;  copies;  metadata;  "client";  "server";  "judged"
+//! output                       the tunnel's own, to a pod → dropped
+//!                              the gateway's → "gateway": marked → passes;  copies;  metadata;  "server";  "judged"
+//! departing                    to a pod's address → "to-pods": by no link of a pod, the tunnel or the node itself → dropped
+//! postrouting                  the gateway's, to a pod → the gateway's own address
+//! judged                       the generation has ended meanwhile → dropped;  marked
+//! client, sender               address → map "egress" → the chain of the pod's rules;  not there → dropped
+//! server, receiver             the same by the map "ingress"
+//! ```
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use podium_link::Cidr;
+
+use super::drops::{self, DropReason};
+use super::matches::{AddressField, Chain, ConntrackState, ICMPV6, Match, address_type, table_of};
+use super::{NetworkRanges, Ports};
+use crate::ip_family::octets;
+use crate::nft::expression::{Register, Verdict};
+use crate::nft::message::Kind;
+use crate::nft::transaction::{Hook, SetType, Transaction, Value, data_type};
+use crate::overlay::{OverlayMode, VXLAN_PORT};
+use crate::pods::LINK_PREFIX;
+use crate::{Family, NODE_LINK, Protocol, node_address};
+
+/// The links of known pods, each with an address of its pod.
+pub(super) const LINKS: &str = "links";
+/// The addresses of the cluster's machines.
+pub(super) const NODES: &str = "nodes";
+/// The addresses of pods that may ask metadata services.
+pub(super) const METADATA: &str = "metadata";
+/// From a pod's address to what it is allowed as a server.
+pub(super) const INGRESS: &str = "ingress";
+/// And as a client.
+pub(super) const EGRESS: &str = "egress";
+/// The present generation alone.
+const GENERATION: &str = "generation";
+
+/// Between putting fragments together and the raw chains: a forged packet must not touch somebody's connection.
+const BEFORE_CONNTRACK: i32 = -310;
+/// `NF_IP_PRI_MANGLE`: the connection is known, and its destination still as it was sent.
+const BEFORE_SERVICES: i32 = -150;
+/// Behind the services' filter, which tells clients at once that a pod is gone.
+const BEHIND_REFUSALS: i32 = 10;
+/// Before the services' own changes of source.
+const BEFORE_MASQUERADE: i32 = 90;
+
+/// Where clouds hand out a machine's user data, which is its config: all of them; Azure's agent; Amazon, Google and Oracle in IPv6.
+const METADATA_SERVICES: [IpAddr; 5] = [
+    IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254)),
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)),
+];
+/// All of TCP but names: some clouds answer those, and tell the time, at the same address.
+const METADATA_PORTS: [Ports; 2] = [
+    Ports { protocol: Protocol::Tcp, first: 0, last: 52 },
+    Ports { protocol: Protocol::Tcp, first: 54, last: u16::MAX },
+];
+
+/// Where a node offers the copies of replicated volumes to other nodes, at its own address among the pods' (NVMe over TCP).
+const COPIES_PORT: u16 = 4420;
+
+/// The fixed part of one family's table, being written.
+pub(super) struct BaseChains<'a> {
+    pub(super) change: &'a mut Transaction,
+    pub(super) family: Family,
+    pub(super) around: &'a NetworkRanges,
+}
+
+impl BaseChains<'_> {
+    /// All of it, into a table that has no rules.
+    pub(super) fn write(&mut self, generation: u32) {
+        self.sets();
+        drops::write(self.change, self.family);
+        self.change.chain("judged");
+        self.arriving();
+        self.copies();
+        self.input();
+        if let Some(own) = self.own() {
+            self.entering();
+            self.departing();
+            self.lookups();
+            self.gateway(own);
+            self.change.base_chain("forward", "filter", Hook::Forward, BEHIND_REFUSALS);
+        }
+        self.judge(generation);
+    }
+
+    /// The chains that know the generation, anew.
+    pub(super) fn judge(&mut self, generation: u32) {
+        self.judged(generation);
+        let Some(own) = self.own() else { return };
+        let is_vxlan = self.around.overlay == OverlayMode::Vxlan;
+        let mut chain = self.judging("forward", generation);
+        if is_vxlan {
+            // On its way it might get this node's address, and be taken for the tunnel's.
+            chain.then(DropReason::Tunnel.verdict(), |it| {
+                it.goes_to(Protocol::Udp, VXLAN_PORT).among(AddressField::Destination, NODES);
+            });
+        }
+        // A pod that a Service leads to itself.
+        chain.then(Verdict::Accept, |it| {
+            it.came_by_link_of(AddressField::Destination, LINKS);
+        });
+        for (end, next) in
+            [(AddressField::Source, "sender"), (AddressField::Destination, "receiver")]
+        {
+            chain.then(Verdict::Jump(next), |it| {
+                it.in_state(ConntrackState::Without).within(end, own);
+            });
+        }
+        for (end, next) in [(AddressField::Client, "client"), (AddressField::Server, "server")] {
+            chain.then(Verdict::Jump(next), |it| {
+                it.within(end, own);
+            });
+        }
+        chain.otherwise(Verdict::Goto("judged"));
+
+        let mut chain = self.judging("gateway", generation);
+        chain.then(Verdict::Jump("server"), |it| {
+            it.within(AddressField::Server, own).is(
+                AddressField::Server,
+                false,
+                &octets(node_address(own)),
+            );
+        });
+        chain.otherwise(Verdict::Goto("judged"));
+    }
+
+    /// A packet keeps the rules that it has begun with, but sees the sets as they are at each look. One that a transaction has
+    /// overtaken may have found its client allowed before, and its server after: it is lost.
+    fn judged(&mut self, generation: u32) {
+        let (table, key) = (table_of(self.family).name, generation.to_ne_bytes());
+        self.change.batch.delete(Kind::DeleteElement, |it| {
+            it.string(1, table).string(2, GENERATION);
+        });
+        self.change.add_elements(GENERATION, [(key, Value::None)]);
+        self.change.empty_chain("judged");
+        let mut chain = self.chain("judged");
+        chain.then(Verdict::Drop, |it| {
+            it.rule.constant(Register(0), &key).not_in_set(GENERATION, Register(0));
+        });
+        chain.rule(|it| it.mark(generation));
+    }
+
+    /// Empties a chain, and begins it with what holds for pods and the gateway alike.
+    fn judging<'a>(&'a mut self, name: &'a str, generation: u32) -> Chain<'a> {
+        let family = self.family;
+        self.change.empty_chain(name);
+        let mut chain = self.chain(name);
+        chain.then(Verdict::Accept, |it| {
+            it.marked(generation);
+        });
+        chain.then(Verdict::Jump("to-copies"), |it| {
+            it.goes_to(Protocol::Tcp, COPIES_PORT);
+        });
+        for service in METADATA_SERVICES.into_iter().filter(|it| Family::of(*it) == family) {
+            chain.then(Verdict::Jump("to-metadata"), |it| {
+                it.is(AddressField::Server, true, &octets(service));
+            });
+        }
+        chain
+    }
+
+    fn sets(&mut self) {
+        const LINK_NAME: u32 = 41;
+        let key = address_type(self.family);
+        let link = (data_type::joined(&[LINK_NAME, key.0]), 16 + key.1);
+        let verdict = Some((data_type::VERDICT, 0));
+        for (name, key, value) in [
+            (GENERATION, (data_type::MARK, 4), None),
+            (LINKS, link, None),
+            (NODES, key, None),
+            (METADATA, key, None),
+            (INGRESS, key, verdict),
+            (EGRESS, key, verdict),
+        ] {
+            self.change.set(name, SetType { key, value, flags: 0 });
+        }
+    }
+
+    fn arriving(&mut self) {
+        let (family, port) = (self.family, self.around.overlay.port());
+        let mut chain = self.new_chain("from-pod");
+        chain.then(Verdict::Accept, |it| {
+            it.came_by_link_of(AddressField::Source, LINKS);
+        });
+        if family == Family::V6 {
+            // No router passes these on. What else a kernel says on a new link is not worth a record.
+            let link_local = Cidr::new(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10);
+            for range in [link_local, Cidr::new(Ipv6Addr::UNSPECIFIED.into(), 128)] {
+                chain.then(Verdict::Accept, |it| {
+                    it.within(AddressField::Source, range).finds_neighbours();
+                });
+                chain.then(Verdict::Drop, |it| {
+                    it.within(AddressField::Source, range).carries(true, ICMPV6);
+                });
+            }
+        }
+        chain.otherwise(DropReason::Source.verdict());
+        self.change.base_chain("arriving", "filter", Hook::Prerouting, BEFORE_CONNTRACK);
+        self.chain("arriving").then(Verdict::Goto("from-pod"), |it| {
+            it.came_by(true, LINK_PREFIX);
+        });
+        let Some(port) = port else { return };
+        self.change.base_chain("leaving", "filter", Hook::Output, BEFORE_CONNTRACK);
+        for name in ["arriving", "leaving"] {
+            self.chain(name).rule(|it| {
+                between_nodes(it, port);
+                it.rule.no_track();
+            });
+        }
+    }
+
+    fn entering(&mut self) {
+        let (around, family) = (self.around, self.family);
+        let mut chain = self.new_chain("inward");
+        chain.then(Verdict::Accept, |it| {
+            it.in_state(ConntrackState::Known);
+        });
+        let tunnel = around.overlay.link();
+        for link in [LINK_PREFIX, "lo\0"].into_iter().chain(tunnel) {
+            chain.then(Verdict::Accept, |it| {
+                it.came_by(true, link);
+            });
+        }
+        if tunnel.is_none() {
+            // Without a tunnel, nothing but its source tells a node from a stranger.
+            for range in of_family(&around.cluster_pods, family) {
+                chain.then(Verdict::Accept, |it| {
+                    it.within(AddressField::Source, range);
+                });
+            }
+            chain.then(Verdict::Accept, |it| {
+                it.among(AddressField::Source, NODES);
+            });
+        }
+        chain.otherwise(DropReason::Stranger.verdict());
+        self.change.base_chain("entering", "filter", Hook::Prerouting, BEFORE_SERVICES);
+        for range in
+            of_family(&around.cluster_pods, family).chain(of_family(&around.services, family))
+        {
+            self.chain("entering").then(Verdict::Goto("inward"), |it| {
+                it.within(AddressField::Destination, range);
+            });
+        }
+    }
+
+    /// Whoever is on the machine's link can give it a narrower route than the tunnel's, by a router's advertisement or by DHCP.
+    fn departing(&mut self) {
+        let (around, family) = (self.around, self.family);
+        let Some(tunnel) = around.overlay.link() else { return };
+        let mut chain = self.new_chain("to-pods");
+        for link in [LINK_PREFIX, tunnel, "lo\0", NODE_LINK] {
+            chain.then(Verdict::Accept, |it| {
+                it.leaves_by(link);
+            });
+        }
+        chain.otherwise(Verdict::Drop);
+        self.change.base_chain("departing", "filter", Hook::Postrouting, BEHIND_REFUSALS);
+        for range in of_family(&around.cluster_pods, family) {
+            self.chain("departing").then(Verdict::Goto("to-pods"), |it| {
+                it.within(AddressField::Destination, range);
+            });
+        }
+    }
+
+    fn input(&mut self) {
+        let (family, is_vxlan) = (self.family, self.around.overlay == OverlayMode::Vxlan);
+        self.lookup("sender", AddressField::Source, EGRESS);
+        self.change.base_chain("input", "filter", Hook::Input, BEHIND_REFUSALS);
+        let mut chain = self.chain("input");
+        if is_vxlan {
+            chain.then(Verdict::Accept, |it| between_nodes(it, VXLAN_PORT));
+            chain.then(DropReason::Tunnel.verdict(), |it| {
+                it.goes_to(Protocol::Udp, VXLAN_PORT);
+            });
+        }
+        chain.then(Verdict::Accept, |it| {
+            it.came_by(false, LINK_PREFIX);
+        });
+        chain.then(Verdict::Accept, |it| {
+            it.answers();
+        });
+        if family == Family::V6 {
+            chain.then(Verdict::Accept, |it| {
+                it.finds_neighbours();
+            });
+        }
+        chain.then(Verdict::Jump("to-copies"), |it| {
+            it.goes_to(Protocol::Tcp, COPIES_PORT);
+        });
+        chain.otherwise(Verdict::Jump("sender"));
+        chain.otherwise(Verdict::Goto("judged"));
+    }
+
+    /// A pod's own node stops it, behind the Services: the next would take a packet that is masqueraded for the node's.
+    fn copies(&mut self) {
+        let (around, family, own) = (self.around, self.family, self.own());
+        let mut chain = self.new_chain("to-copies");
+        for (range, own) in
+            of_family(&around.cluster_pods, family).filter_map(|it| Some((it, own?)))
+        {
+            chain.then(DropReason::Copies.verdict(), |it| {
+                it.within(AddressField::Destination, range)
+                    .is_a_nodes(AddressField::Destination, own);
+            });
+        }
+    }
+
+    fn lookups(&mut self) {
+        self.lookup("receiver", AddressField::Destination, INGRESS);
+        self.lookup("client", AddressField::Client, EGRESS);
+        self.lookup("server", AddressField::Server, INGRESS);
+        let mut chain = self.new_chain("to-metadata");
+        chain.then(Verdict::Return, |it| {
+            it.among(AddressField::Client, METADATA);
+        });
+        for ports in METADATA_PORTS {
+            chain.then(DropReason::Metadata.verdict(), |it| {
+                it.served_at(ports);
+            });
+        }
+    }
+
+    fn lookup(&mut self, name: &str, end: AddressField, map: &str) {
+        let mut chain = self.new_chain(name);
+        chain.rule(|it| it.by_map(end, map));
+        chain.otherwise(DropReason::Closed.verdict());
+    }
+
+    /// Other nodes cannot see who has sent a packet, so the gateway has an address that nothing else of the node has.
+    fn gateway(&mut self, own: Cidr) {
+        let (around, family) = (self.around, self.family);
+        self.change.chain("gateway");
+        self.change.base_chain("output", "filter", Hook::Output, BEHIND_REFUSALS);
+        let mut chain = self.chain("output");
+        if let Some(port) = around.overlay.port() {
+            // A peer that says it is at a pod's address would have the tunnel carry itself, round and round.
+            for range in of_family(&around.cluster_pods, family) {
+                chain.then(Verdict::Drop, |it| {
+                    it.comes_from(Protocol::Udp, port).within(AddressField::Destination, range);
+                });
+            }
+        }
+        // What it answers a pod is judged when the pod sends.
+        chain.then(Verdict::Accept, |it| {
+            it.answers();
+        });
+        chain.then(Verdict::Goto("gateway"), |it| {
+            it.sent_by(around.gateway_user);
+        });
+        self.change.base_chain("postrouting", "nat", Hook::Postrouting, BEFORE_MASQUERADE);
+        for range in of_family(&around.cluster_pods, family) {
+            self.chain("postrouting").rule(|it| {
+                it.sent_by(around.gateway_user).within(AddressField::Destination, range);
+                it.is(AddressField::Destination, false, &octets(node_address(own)));
+                it.rule.constant(Register(0), &octets(own.network().address));
+                it.rule.source(family.number(), Register(0));
+            });
+        }
+    }
+
+    /// The node's part of the pod addresses. In a family without one, pods' links are closed, and there is nothing to judge.
+    fn own(&self) -> Option<Cidr> {
+        of_family(&self.around.node_pods, self.family).next()
+    }
+
+    fn new_chain<'a>(&'a mut self, name: &'a str) -> Chain<'a> {
+        self.change.chain(name);
+        self.chain(name)
+    }
+
+    fn chain<'a>(&'a mut self, name: &'a str) -> Chain<'a> {
+        Chain { change: &mut *self.change, family: self.family, name }
+    }
+}
+
+fn of_family(ranges: &[Cidr], family: Family) -> impl Iterator<Item = Cidr> {
+    ranges.iter().copied().filter(move |range| Family::of(range.address) == family)
+}
+
+fn between_nodes(it: &mut Match<'_, '_>, port: u16) {
+    it.goes_to(Protocol::Udp, port)
+        .among(AddressField::Source, NODES)
+        .among(AddressField::Destination, NODES);
+}

@@ -1,0 +1,302 @@
+//! The part of one family's table that follows from [`Rules`], and the way from one such to the next.
+//!
+//! The chain of a pod's rules and a set of ranges are named after what is in them, and so never change: they come and go.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::base_chains::{EGRESS, INGRESS, LINKS, METADATA, NODES};
+use super::drops::DropReason;
+use super::matches::{AddressField, Chain, LINK_BYTES, address_type, after, table_of};
+use super::{AllowList, AllowRule, Group, Member, Peers, Rules};
+use crate::Family;
+use crate::ip_family::octets;
+use crate::nft::expression::Verdict;
+use crate::nft::message::Kind;
+use crate::nft::transaction::{SetType, Transaction, Value, data_type};
+
+const DNS_PORT: u16 = 53;
+/// A message's list holds 64 KiB, and a range takes at most 64 bytes.
+const RANGES_PER_MESSAGE: usize = 512;
+
+type Ranges = Arc<[(IpAddr, IpAddr)]>;
+
+#[derive(Debug, PartialEq, Eq)]
+enum Set {
+    Addresses,
+    Listeners,
+    Ranges(Ranges),
+}
+
+/// Where the map of a direction leads a pod's connections.
+#[derive(Debug, PartialEq, Eq)]
+enum Target {
+    /// It is an element of a set.
+    None,
+    Open,
+    Chain(String),
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    sets: BTreeMap<String, Set>,
+    /// With the end of a connection that is the pod's peer.
+    chains: BTreeMap<String, (AddressField, AllowList)>,
+    /// What the base's sets have of this node's pods.
+    pods: BTreeMap<(&'static str, Vec<u8>), Target>,
+    nodes: Arc<BTreeSet<IpAddr>>,
+    members: BTreeMap<Arc<str>, Arc<BTreeSet<Member>>>,
+}
+
+/// Gives names by a keyed hash, so that no tenant can write rules that are called like another's.
+#[derive(Debug, Default)]
+pub(super) struct NameHasher(RandomState);
+
+impl NameHasher {
+    fn of_chain(&self, map: &str, allowed: &AllowList) -> String {
+        format!("{map}-{:016x}", self.0.hash_one(allowed))
+    }
+
+    fn of_ranges(&self, ranges: &Ranges) -> String {
+        format!("ranges-{:016x}", self.0.hash_one(ranges))
+    }
+}
+
+fn group_name(group: Group) -> String {
+    format!("group-{}", group.0)
+}
+
+impl Contents {
+    pub(super) fn of(rules: &Rules, family: Family, names: &NameHasher) -> Self {
+        let (nodes, members) = (Arc::clone(&rules.nodes), rules.members.clone());
+        let mut contents = Self { nodes, members, ..Self::default() };
+        for (address, guard) in rules.pods.iter().filter(|(it, _)| Family::of(**it) == family) {
+            let key = octets(*address);
+            let mut link = guard.link.clone().into_bytes();
+            link.resize(LINK_BYTES, 0);
+            contents.pods.insert((LINKS, [link, key.clone()].concat()), Target::None);
+            if guard.metadata {
+                contents.pods.insert((METADATA, key.clone()), Target::None);
+            }
+            for (map, peer, allowed) in [
+                (INGRESS, AddressField::Client, &guard.ingress),
+                (EGRESS, AddressField::Server, &guard.egress),
+            ] {
+                let target = allowed.as_ref().map_or(Target::Open, |allowed| {
+                    let name = names.of_chain(map, allowed);
+                    contents.chains.insert(name.clone(), (peer, Arc::clone(allowed)));
+                    Target::Chain(name)
+                });
+                contents.pods.insert((map, key.clone()), target);
+            }
+        }
+        let allows = contents.chains.values().flat_map(|(_, allowed)| allowed.iter());
+        contents.sets = allows.filter_map(|allow| set_of(allow, names)).collect();
+        contents
+    }
+
+    /// The elements of groups that `other` lacks, by their sets, of those sets that both `self` and `within` have.
+    fn members_beyond(
+        &self,
+        other: &Self,
+        within: &Self,
+        family: Family,
+    ) -> BTreeMap<String, Vec<Vec<u8>>> {
+        let none = Arc::default();
+        let mut beyond = BTreeMap::<Group, Vec<Vec<u8>>>::new();
+        // A set that only one has gets all its members, or goes with them.
+        let is_new = |group| !other.sets.contains_key(&group_name(group));
+        let has_new = self.sets.keys().any(|name| !other.sets.contains_key(name));
+        for (part, members) in &self.members {
+            let others = other.members.get(part).unwrap_or(&none);
+            if !has_new && Arc::ptr_eq(members, others) {
+                continue;
+            }
+            let members = members.iter().filter(|it| Family::of(it.address) == family);
+            for member in members.filter(|it| !others.contains(it) || (has_new && is_new(it.group)))
+            {
+                beyond.entry(member.group).or_default().push(key_of(member));
+            }
+        }
+        let named = beyond.into_iter().map(|(group, keys)| (group_name(group), keys));
+        named
+            .filter(|(name, _)| self.sets.contains_key(name) && within.sets.contains_key(name))
+            .collect()
+    }
+}
+
+/// The set that a rule looks into.
+fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
+    match allow {
+        AllowRule::Peers(Peers::Group(group), _) => Some((group_name(*group), Set::Addresses)),
+        AllowRule::Peers(Peers::Ranges(ranges), _) => {
+            Some((names.of_ranges(ranges), Set::Ranges(Arc::clone(ranges))))
+        }
+        AllowRule::Listeners(group) => Some((group_name(*group), Set::Listeners)),
+        AllowRule::Peers(Peers::Anybody, _) | AllowRule::Names(_) => None,
+    }
+}
+
+/// Each part of a key starts at a multiple of four bytes.
+fn key_of(member: &Member) -> Vec<u8> {
+    let mut key = octets(member.address);
+    if let Some((protocol, port)) = member.port {
+        let [high, low] = port.to_be_bytes();
+        key.extend([protocol.number(), 0, 0, 0, high, low, 0, 0]);
+    }
+    key
+}
+
+/// A change of one family's table, being written.
+pub(super) struct TableDiff<'a> {
+    pub(super) change: &'a mut Transaction,
+    pub(super) family: Family,
+    pub(super) dns: IpAddr,
+    pub(super) names: &'a NameHasher,
+}
+
+impl TableDiff<'_> {
+    /// Says whether something may be forbidden now that was not.
+    pub(super) fn write(&mut self, old: &Contents, new: &Contents) -> bool {
+        for (name, set) in new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name)) {
+            self.add_set(name, set);
+        }
+        for (name, (peer, allowed)) in
+            new.chains.iter().filter(|(it, _)| !old.chains.contains_key(*it))
+        {
+            self.add_chain(name, *peer, allowed);
+        }
+        self.nodes(&old.nodes, &new.nodes);
+        let takes_away = self.elements(old, new);
+        for name in old.chains.keys().filter(|name| !new.chains.contains_key(*name)) {
+            self.change.delete_chain(name);
+        }
+        for name in old.sets.keys().filter(|name| !new.sets.contains_key(*name)) {
+            delete_set(self.change, self.family, name);
+        }
+        takes_away
+    }
+
+    fn nodes(&mut self, old: &Arc<BTreeSet<IpAddr>>, new: &Arc<BTreeSet<IpAddr>>) {
+        if Arc::ptr_eq(old, new) {
+            return;
+        }
+        let family = self.family;
+        let key = |address: &IpAddr| (Family::of(*address) == family).then(|| octets(*address));
+        self.change.delete_elements(NODES, old.difference(new).filter_map(key));
+        self.change
+            .add_elements(NODES, new.difference(old).filter_map(key).map(|it| (it, Value::None)));
+    }
+
+    /// What goes is first: an address may pass from one to another. Says whether anything does.
+    fn elements(&mut self, old: &Contents, new: &Contents) -> bool {
+        let members = old.members_beyond(new, new, self.family);
+        let mut takes_away = !members.is_empty();
+        for (set, keys) in members {
+            self.change.delete_elements(&set, keys);
+        }
+        for ((set, key), _) in old.pods.iter().filter(|(key, it)| new.pods.get(*key) != Some(*it)) {
+            self.change.delete_elements(set, [key]);
+            takes_away = true;
+        }
+        for ((set, key), target) in
+            new.pods.iter().filter(|(key, it)| old.pods.get(*key) != Some(*it))
+        {
+            let value = match target {
+                Target::None => Value::None,
+                Target::Open => Value::Verdict(Verdict::Return),
+                Target::Chain(name) => Value::Verdict(Verdict::Goto(name)),
+            };
+            self.change.add_elements(set, [(key, value)]);
+        }
+        for (set, keys) in new.members_beyond(old, new, self.family) {
+            self.change.add_elements(&set, keys.into_iter().map(|key| (key, Value::None)));
+        }
+        takes_away
+    }
+
+    fn add_set(&mut self, name: &str, set: &Set) {
+        const INTERVAL: u32 = 4;
+        let address = address_type(self.family);
+        let listener = [address.0, data_type::PROTOCOL, data_type::PORT];
+        let (key, flags) = match set {
+            Set::Addresses => (address, 0),
+            Set::Listeners => ((data_type::joined(&listener), address.1 + 8), 0),
+            Set::Ranges(_) => (address, INTERVAL),
+        };
+        self.change.set(name, SetType { key, value: None, flags });
+        if let Set::Ranges(ranges) = set {
+            self.add_ranges(name, ranges);
+        }
+    }
+
+    /// A range is two elements: its first address, and the first behind it, if there is one.
+    fn add_ranges(&mut self, set: &str, ranges: &[(IpAddr, IpAddr)]) {
+        const INTERVAL_END: u32 = 1;
+        let family = self.family;
+        let ranges: Vec<_> =
+            ranges.iter().filter(|(first, _)| Family::of(*first) == family).collect();
+        for part in ranges.chunks(RANGES_PER_MESSAGE) {
+            let bounds = part.iter().flat_map(|(first, last)| {
+                [Some((octets(*first), 0)), after(*last).map(|end| (end, INTERVAL_END))]
+            });
+            self.change.batch.create(Kind::NewElement, |it| {
+                it.string(1, table_of(family).name).string(2, set).nest(3, |it| {
+                    for (key, flags) in bounds.flatten() {
+                        it.nest(1, |it| {
+                            it.nest(1, |it| {
+                                it.bytes(1, &key);
+                            });
+                            if flags != 0 {
+                                it.number(3, flags);
+                            }
+                        });
+                    }
+                });
+            });
+        }
+    }
+
+    fn add_chain(&mut self, name: &str, peer: AddressField, allowed: &AllowList) {
+        self.change.chain(name);
+        let (family, dns) = (self.family, self.dns);
+        let mut chain = Chain { change: &mut *self.change, family, name };
+        for allow in allowed.iter() {
+            let set = set_of(allow, self.names).map(|(name, _)| name);
+            match allow {
+                AllowRule::Peers(_, ports) => chain.then(Verdict::Return, |it| {
+                    if let Some(ports) = ports {
+                        it.served_at(*ports);
+                    }
+                    if let Some(set) = &set {
+                        it.among(peer, set);
+                    }
+                }),
+                AllowRule::Listeners(group) => chain.then(Verdict::Return, |it| {
+                    it.served_by(&group_name(*group));
+                }),
+                // Look-ups are not tracked.
+                AllowRule::Names(protocol) if Family::of(dns) == family => {
+                    chain.then(Verdict::Return, |it| {
+                        it.is(AddressField::Destination, true, &octets(dns))
+                            .goes_to(*protocol, DNS_PORT);
+                    });
+                }
+                AllowRule::Names(_) => {}
+            }
+        }
+        let reason =
+            if peer == AddressField::Client { DropReason::Ingress } else { DropReason::Egress };
+        chain.otherwise(reason.verdict());
+    }
+}
+
+/// No rule may look into it any more.
+pub(super) fn delete_set(change: &mut Transaction, family: Family, name: &str) {
+    change.batch.delete(Kind::DeleteSet, |it| {
+        it.string(1, table_of(family).name).string(2, name);
+    });
+}

@@ -1,0 +1,256 @@
+//! What was dropped, and why. The kernel counts it in two sets of bounded size, and nobody looks until somebody asks.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::matches::{AddressField, Chain, Match, address_type, table_of};
+use crate::nft::expression::{Header, Register, Verdict};
+use crate::nft::failed;
+use crate::nft::message::{self, Kind, attribute, attributes};
+use crate::nft::socket::NftSocket;
+use crate::nft::transaction::{Transaction, data_type};
+use crate::{DataplaneError, Family, Protocol};
+
+/// Source . destination . protocol . port . reason, each with a counter.
+pub(super) const RECENT: &str = "dropped";
+/// The reasons, each with a counter.
+pub(super) const TOTALS: &str = "totals";
+
+/// Some hundred kilobytes of the kernel's when a scan fills it. What finds no room is still in the totals.
+const RECENT_MAX: u32 = 1024;
+/// Long enough to notice that something hangs, and to ask.
+const KEPT: Duration = Duration::from_secs(600);
+/// The kernel would else look for what has expired each second.
+const SWEEP_MILLISECONDS: u32 = 60_000;
+
+/// Why a packet was dropped. The numbers outlive the process, in the kernel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DropReason {
+    /// No policy of its server allows the connection.
+    Ingress = 0,
+    /// No policy of its client does.
+    Egress = 1,
+    /// The filter knows no pod of this address.
+    Closed = 2,
+    /// It came by a pod's link, and the filter does not know its source as that pod's.
+    Source = 3,
+    /// It came from outside the cluster, to the address of a pod or a Service.
+    Stranger = 4,
+    /// It went to a tunnel's port, from no node.
+    Tunnel = 5,
+    /// It went to a cloud's metadata service.
+    Metadata = 6,
+    /// It went to where a node offers the copies of replicated volumes.
+    Copies = 7,
+}
+
+impl DropReason {
+    /// In the order of their numbers.
+    pub const ALL: [Self; 8] = [
+        Self::Ingress,
+        Self::Egress,
+        Self::Closed,
+        Self::Source,
+        Self::Stranger,
+        Self::Tunnel,
+        Self::Metadata,
+        Self::Copies,
+    ];
+
+    /// One word.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        self.chain().trim_start_matches("drop-")
+    }
+
+    fn chain(self) -> &'static str {
+        match self {
+            Self::Ingress => "drop-ingress",
+            Self::Egress => "drop-egress",
+            Self::Closed => "drop-closed",
+            Self::Source => "drop-source",
+            Self::Stranger => "drop-stranger",
+            Self::Tunnel => "drop-tunnel",
+            Self::Copies => "drop-copies",
+            Self::Metadata => "drop-metadata",
+        }
+    }
+
+    /// Counts a packet and drops it.
+    pub(super) fn verdict(self) -> Verdict<'static> {
+        Verdict::Goto(self.chain())
+    }
+
+    fn key(self) -> [u8; 4] {
+        (self as u32).to_ne_bytes()
+    }
+
+    fn of(key: &[u8]) -> Option<Self> {
+        Self::ALL.into_iter().find(|reason| reason.key() == key)
+    }
+}
+
+/// Packets that were alike.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DroppedFlow {
+    /// Where they came from.
+    pub source: IpAddr,
+    /// Where they went; to a Service, its endpoint.
+    pub destination: IpAddr,
+    /// IANA's number.
+    pub protocol: u8,
+    /// The destination's; 0 in a protocol without ports.
+    pub port: u16,
+    /// Why.
+    pub reason: DropReason,
+    /// How many.
+    pub packets: u64,
+    /// Since the last of them.
+    pub ago: Duration,
+}
+
+/// What a node's filter has dropped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Drops {
+    /// In the last ten minutes, the latest first.
+    pub recent: Vec<DroppedFlow>,
+    /// Packets since the machine booted.
+    pub totals: [(DropReason, u64); DropReason::ALL.len()],
+}
+
+/// What the filter of the calling thread's network namespace has dropped. Blocks, briefly.
+///
+/// # Errors
+/// The kernel does not answer.
+pub fn drops() -> Result<Drops, DataplaneError> {
+    let socket = NftSocket::open().map_err(failed("connect"))?;
+    let mut drops = Drops { recent: Vec::new(), totals: DropReason::ALL.map(|reason| (reason, 0)) };
+    for family in [Family::V4, Family::V6] {
+        let recent = counted(&socket, family, RECENT)?;
+        drops.recent.extend(recent.iter().filter_map(|it| it.dropped(family)));
+        for counted in counted(&socket, family, TOTALS)? {
+            let total = drops.totals.iter_mut().find(|(reason, _)| counted.key == reason.key());
+            total.into_iter().for_each(|(_, packets)| *packets += counted.packets);
+        }
+    }
+    drops.recent.sort_by_key(|dropped| dropped.ago);
+    Ok(drops)
+}
+
+/// An element with a counter.
+struct CounterElement {
+    key: Vec<u8>,
+    packets: u64,
+    /// Until it is forgotten.
+    left: Duration,
+}
+
+impl CounterElement {
+    fn parse(element: &[u8]) -> Option<Self> {
+        let number = |bytes: &[u8]| bytes.first_chunk().copied().map(u64::from_be_bytes);
+        let counter = attribute(attribute(element, 7)?, 2)?;
+        Some(Self {
+            key: attribute(attribute(element, 1)?, 1)?.to_vec(),
+            packets: number(attribute(counter, 2)?)?,
+            left: Duration::from_millis(attribute(element, 5).and_then(number).unwrap_or(0)),
+        })
+    }
+
+    fn dropped(&self, family: Family) -> Option<DroppedFlow> {
+        let bytes = usize::from(family.bits() / 8);
+        let rest: &[u8; 12] = self.key.get(2 * bytes..)?.first_chunk()?;
+        Some(DroppedFlow {
+            source: family.address(&self.key)?,
+            destination: family.address(self.key.get(bytes..)?)?,
+            protocol: rest[0],
+            port: u16::from_be_bytes([rest[4], rest[5]]),
+            reason: DropReason::of(&rest[8..])?,
+            packets: self.packets,
+            ago: KEPT.saturating_sub(self.left),
+        })
+    }
+}
+
+fn counted(
+    socket: &NftSocket,
+    family: Family,
+    set: &str,
+) -> Result<Vec<CounterElement>, DataplaneError> {
+    let table = table_of(family);
+    let request = message::dump(table.family, Kind::GetElement, |it| {
+        it.string(1, table.name).string(2, set);
+    });
+    let messages = socket.dump(&request).map_err(failed("read what was dropped"))?;
+    let lists = messages.iter().filter_map(|message| attribute(message, 3));
+    Ok(lists
+        .flat_map(attributes)
+        .filter_map(|(_, element)| CounterElement::parse(element))
+        .collect())
+}
+
+/// The two sets, unless they are there, and a chain for each reason.
+pub(super) fn write(change: &mut Transaction, family: Family) {
+    const TIMEOUT: u32 = 0x10;
+    const DYNAMIC: u32 = 0x20;
+    let (address, bytes) = address_type(family);
+    let parts = [address, address, data_type::PROTOCOL, data_type::PORT, data_type::MARK];
+    let recent = (RECENT, DYNAMIC | TIMEOUT, data_type::joined(&parts), 2 * bytes + 12);
+    for (name, flags, key, key_bytes) in [recent, (TOTALS, DYNAMIC, data_type::MARK, 4)] {
+        change.batch.create(Kind::NewSet, |it| {
+            it.string(1, table_of(family).name).string(2, name).number(3, flags);
+            it.number(4, key).number(5, key_bytes).number(10, 1).nest(9, |it| {
+                it.number(1, RECENT_MAX);
+            });
+            if flags & TIMEOUT != 0 {
+                it.number(12, SWEEP_MILLISECONDS);
+            }
+        });
+    }
+    let with_ports = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].map(Protocol::number);
+    for reason in DropReason::ALL {
+        change.chain(reason.chain());
+        let mut chain = Chain { change: &mut *change, family, name: reason.chain() };
+        for protocol in with_ports {
+            chain.rule(|it| record(it.carries(true, protocol), reason, true));
+        }
+        chain.rule(|it| {
+            for protocol in with_ports {
+                it.carries(false, protocol);
+            }
+            record(it, reason, false);
+        });
+        chain.rule(|it| {
+            it.rule.constant(Register(0), &reason.key());
+            count(it, TOTALS, None);
+        });
+        // A rule of its own: those above end where a set is full.
+        chain.otherwise(Verdict::Drop);
+    }
+}
+
+fn record(it: &mut Match<'_, '_>, reason: DropReason, has_port: bool) {
+    let words = it.words();
+    let [protocol, port, why] = [0, 1, 2].map(|place| Register(2 * words + place));
+    it.load(AddressField::Source, Register(0)).load(AddressField::Destination, Register(words));
+    it.rule.protocol(protocol).constant(why, &reason.key());
+    if has_port {
+        it.rule.payload(port, Header::Transport, 2, 2);
+    } else {
+        it.rule.constant(port, &[0; 4]);
+    }
+    count(it, RECENT, Some(KEPT));
+}
+
+/// Counts the packet under the key that is in the first registers.
+fn count(it: &mut Match<'_, '_>, set: &str, kept: Option<Duration>) {
+    const UPDATE: u32 = 1;
+    it.rule.push("dynset", |it| {
+        it.string(1, set).number(3, UPDATE).number(4, Register(0).number());
+        if let Some(kept) = kept {
+            it.bytes(6, &(kept.as_secs() * 1000).to_be_bytes());
+        }
+        it.nest(7, |it| {
+            it.string(1, "counter").nest(2, |_| {});
+        });
+    });
+}

@@ -1,0 +1,271 @@
+//! What the filter's rules ask of a packet, in one family. Each goes on only if it is so, and uses the first registers.
+//!
+//! Source and destination are the packet's own. Client and server are those of its connection, whichever way the packet goes: the
+//! client before its address was changed, the server after. A packet without a connection has neither, and meets no such question.
+
+use std::net::IpAddr;
+
+use podium_link::Cidr;
+
+use super::Ports;
+use crate::ip_family::octets;
+use crate::nft::expression::{Expressions, Header, Register, Verdict};
+use crate::nft::transaction::{TableId, Transaction, data_type};
+use crate::{Family, Protocol};
+
+/// `IFNAMSIZ`.
+pub(super) const LINK_BYTES: usize = 16;
+pub(super) const ICMPV6: u8 = 58;
+const FIRST: Register = Register(0);
+
+/// `nft_meta_keys`.
+mod meta {
+    pub(super) const IIFNAME: u32 = 6;
+    pub(super) const OIFNAME: u32 = 7;
+    pub(super) const SKUID: u32 = 10;
+}
+
+/// `nft_ct_keys`.
+mod ct {
+    pub(super) const STATE: u32 = 0;
+    pub(super) const DIRECTION: u32 = 1;
+    pub(super) const MARK: u32 = 3;
+    pub(super) const PROTOCOL: u32 = 10;
+    pub(super) const PROTO_SRC: u32 = 11;
+    pub(super) const SRC_IP: u32 = 19;
+    pub(super) const SRC_IP6: u32 = 21;
+}
+
+/// `enum ip_conntrack_dir`.
+const ORIGINAL: u8 = 0;
+const REPLY: u8 = 1;
+
+/// Bits of `ct state`.
+#[derive(Clone, Copy)]
+pub(super) enum ConntrackState {
+    /// Established, or related.
+    Known = 0b110,
+    /// Invalid, or untracked.
+    Without = 0b100_0001,
+}
+
+/// Whose address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum AddressField {
+    Source,
+    Destination,
+    Client,
+    Server,
+}
+
+pub(super) fn table_of(family: Family) -> TableId {
+    TableId { family: family.number(), name: "podium-filter" }
+}
+
+/// The data type of a family's addresses, and their bytes.
+pub(super) fn address_type(family: Family) -> (u32, u32) {
+    if family == Family::V4 { (data_type::IPV4, 4) } else { (data_type::IPV6, 16) }
+}
+
+/// The bytes of the next address, if there is one.
+pub(super) fn after(address: IpAddr) -> Option<Vec<u8>> {
+    Some(match address {
+        IpAddr::V4(address) => address.to_bits().checked_add(1)?.to_be_bytes().to_vec(),
+        IpAddr::V6(address) => address.to_bits().checked_add(1)?.to_be_bytes().to_vec(),
+    })
+}
+
+/// A chain being filled.
+pub(super) struct Chain<'a> {
+    pub(super) change: &'a mut Transaction,
+    pub(super) family: Family,
+    pub(super) name: &'a str,
+}
+
+impl Chain<'_> {
+    /// A rule that gives its verdict where all that it asks is so.
+    pub(super) fn then(&mut self, verdict: Verdict<'_>, ask: impl FnOnce(&mut Match<'_, '_>)) {
+        self.rule(|it| {
+            ask(it);
+            it.rule.verdict(verdict);
+        });
+    }
+
+    pub(super) fn otherwise(&mut self, verdict: Verdict<'_>) {
+        self.then(verdict, |_| {});
+    }
+
+    pub(super) fn rule(&mut self, fill: impl FnOnce(&mut Match<'_, '_>)) {
+        let family = self.family;
+        self.change.rule(self.name, |rule| fill(&mut Match { rule, family }));
+    }
+}
+
+/// A rule being written.
+pub(super) struct Match<'a, 'b> {
+    pub(super) rule: &'a mut Expressions<'b>,
+    family: Family,
+}
+
+impl Match<'_, '_> {
+    /// How many registers an address takes.
+    pub(super) fn words(&self) -> u32 {
+        address_type(self.family).1 / 4
+    }
+
+    /// An address into registers.
+    pub(super) fn load(&mut self, end: AddressField, to: Register) -> &mut Self {
+        let bytes = address_type(self.family).1;
+        let (source, key) =
+            if self.family == Family::V4 { (12, ct::SRC_IP) } else { (8, ct::SRC_IP6) };
+        let offset = match end {
+            AddressField::Source => source,
+            AddressField::Destination => source + bytes,
+            AddressField::Client => return self.connection(to, key, Some(ORIGINAL)),
+            AddressField::Server => return self.connection(to, key, Some(REPLY)),
+        };
+        self.rule.payload(to, Header::Network, offset, bytes);
+        self
+    }
+
+    pub(super) fn is(&mut self, end: AddressField, equal: bool, address: &[u8]) -> &mut Self {
+        self.load(end, FIRST).compare(equal, address)
+    }
+
+    pub(super) fn within(&mut self, end: AddressField, range: Cidr) -> &mut Self {
+        let network = octets(range.network().address);
+        let bits = u128::MAX.checked_shl(128 - u32::from(range.prefix_length)).unwrap_or(0);
+        self.load(end, FIRST).rule.mask(FIRST, &bits.to_be_bytes()[..network.len()]);
+        self.compare(true, &network)
+    }
+
+    /// It is a node's own address among the pods', if it is in their range and all nodes' parts are as large as `own`.
+    pub(super) fn is_a_nodes(&mut self, end: AddressField, own: Cidr) -> &mut Self {
+        let mut first = vec![0; octets(own.address).len()];
+        let bits = u128::MAX.checked_shr(own.prefix_length.into()).unwrap_or(0);
+        self.load(end, FIRST).rule.mask(FIRST, &bits.to_be_bytes()[..first.len()]);
+        first.last_mut().into_iter().for_each(|last| *last = 1);
+        self.compare(true, &first)
+    }
+
+    pub(super) fn among(&mut self, end: AddressField, set: &str) -> &mut Self {
+        self.load(end, FIRST).rule.in_set(set, FIRST);
+        self
+    }
+
+    /// Does what the map says of an address.
+    pub(super) fn by_map(&mut self, end: AddressField, map: &str) {
+        self.load(end, FIRST).rule.verdict_by_map(map, FIRST);
+    }
+
+    /// It came by a link whose name begins so, or does not.
+    pub(super) fn came_by(&mut self, equal: bool, prefix: &str) -> &mut Self {
+        self.rule.meta(FIRST, meta::IIFNAME);
+        self.compare(equal, prefix.as_bytes())
+    }
+
+    /// It leaves by a link whose name begins so.
+    pub(super) fn leaves_by(&mut self, prefix: &str) -> &mut Self {
+        self.rule.meta(FIRST, meta::OIFNAME);
+        self.compare(true, prefix.as_bytes())
+    }
+
+    /// The set has the link by which it came, with this address.
+    pub(super) fn came_by_link_of(&mut self, end: AddressField, set: &str) -> &mut Self {
+        self.rule.meta(FIRST, meta::IIFNAME);
+        self.load(end, Register(4)).rule.in_set(set, FIRST);
+        self
+    }
+
+    pub(super) fn sent_by(&mut self, user: u32) -> &mut Self {
+        self.rule.meta(FIRST, meta::SKUID);
+        self.compare(true, &user.to_ne_bytes())
+    }
+
+    /// The packet's own protocol.
+    pub(super) fn carries(&mut self, equal: bool, protocol: u8) -> &mut Self {
+        self.rule.protocol(FIRST);
+        self.compare(equal, &[protocol])
+    }
+
+    /// The packet's own protocol and destination port.
+    pub(super) fn goes_to(&mut self, protocol: Protocol, port: u16) -> &mut Self {
+        self.carries(true, protocol.number()).rule.payload(FIRST, Header::Transport, 2, 2);
+        self.compare(true, &port.to_be_bytes())
+    }
+
+    /// The packet's own protocol and source port.
+    pub(super) fn comes_from(&mut self, protocol: Protocol, port: u16) -> &mut Self {
+        self.carries(true, protocol.number()).rule.payload(FIRST, Header::Transport, 0, 2);
+        self.compare(true, &port.to_be_bytes())
+    }
+
+    /// A solicitation of a neighbour, or an advertisement (RFC 4861).
+    pub(super) fn finds_neighbours(&mut self) -> &mut Self {
+        self.carries(true, ICMPV6).rule.payload(FIRST, Header::Transport, 0, 1);
+        self.between(&[135], &[136])
+    }
+
+    /// The connection's protocol, and its server's port.
+    pub(super) fn served_at(&mut self, ports: Ports) -> &mut Self {
+        self.connection(FIRST, ct::PROTOCOL, None).compare(true, &[ports.protocol.number()]);
+        self.connection(FIRST, ct::PROTO_SRC, Some(REPLY));
+        self.between(&ports.first.to_be_bytes(), &ports.last.to_be_bytes())
+    }
+
+    /// The set has the server with the connection's protocol and port.
+    pub(super) fn served_by(&mut self, set: &str) -> &mut Self {
+        let words = self.words();
+        self.load(AddressField::Server, FIRST).connection(Register(words), ct::PROTOCOL, None);
+        self.connection(Register(words + 1), ct::PROTO_SRC, Some(REPLY)).rule.in_set(set, FIRST);
+        self
+    }
+
+    pub(super) fn in_state(&mut self, state: ConntrackState) -> &mut Self {
+        self.connection(FIRST, ct::STATE, None).rule.mask(FIRST, &(state as u32).to_ne_bytes());
+        self.compare(false, &[0; 4])
+    }
+
+    /// It goes from the server to the client.
+    pub(super) fn answers(&mut self) -> &mut Self {
+        self.connection(FIRST, ct::DIRECTION, None).compare(true, &[REPLY])
+    }
+
+    pub(super) fn marked(&mut self, generation: u32) -> &mut Self {
+        self.connection(FIRST, ct::MARK, None).compare(true, &generation.to_ne_bytes())
+    }
+
+    /// Asks nothing: marks the connection.
+    pub(super) fn mark(&mut self, generation: u32) {
+        self.rule.constant(FIRST, &generation.to_ne_bytes()).push("ct", |it| {
+            it.number(2, ct::MARK).number(4, FIRST.number());
+        });
+    }
+
+    fn connection(&mut self, to: Register, key: u32, direction: Option<u8>) -> &mut Self {
+        self.rule.push("ct", |it| {
+            it.number(1, to.number()).number(2, key);
+            if let Some(direction) = direction {
+                it.bytes(3, &[direction]);
+            }
+        });
+        self
+    }
+
+    fn compare(&mut self, equal: bool, value: &[u8]) -> &mut Self {
+        self.rule.compare(FIRST, equal, value);
+        self
+    }
+
+    fn between(&mut self, first: &[u8], last: &[u8]) -> &mut Self {
+        self.rule.push("range", |it| {
+            it.number(1, FIRST.number()).number(2, 0);
+            for (kind, value) in [(3, first), (4, last)] {
+                it.nest(kind, |it| {
+                    it.bytes(1, value);
+                });
+            }
+        });
+        self
+    }
+}

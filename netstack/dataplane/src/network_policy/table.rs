@@ -1,0 +1,88 @@
+//! One family's table: what the kernel has of it, and the transaction that makes it what it should be.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use super::base_chains::BaseChains;
+use super::contents::{Contents, NameHasher, TableDiff, delete_set};
+use super::matches::table_of;
+use super::{NetworkRanges, Rules, drops};
+use crate::Family;
+use crate::nft::message::{self, Kind, attribute};
+use crate::nft::socket::{NftError, NftSocket};
+use crate::nft::transaction::Transaction;
+
+#[derive(Debug)]
+pub(super) struct Table {
+    family: Family,
+    names: NameHasher,
+    /// The mark of connections that were judged by the present rules; never 0, which is that of a new one.
+    generation: u32,
+    /// What the kernel has, if this process has written it.
+    written: Option<(NetworkRanges, Contents)>,
+}
+
+impl Table {
+    pub(super) fn new(family: Family) -> Self {
+        // By chance: connections may have the marks of any earlier process.
+        let generation = RandomState::new().hash_one(0) as u32;
+        Self { family, names: NameHasher::default(), generation, written: None }
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        socket: &NftSocket,
+        around: &NetworkRanges,
+        rules: &Rules,
+    ) -> Result<(), NftError> {
+        let family = self.family;
+        let next = self.generation.wrapping_add(1).max(1);
+        let mut change = Transaction::new(table_of(family));
+        let old = self.written.take().filter(|(before, _)| before == around).map(|(_, old)| old);
+        if old.is_none() {
+            self.clear(socket, &mut change)?;
+            BaseChains { change: &mut change, family, around }.write(next);
+            self.generation = next;
+        }
+        let new = Contents::of(rules, family, &self.names);
+        let mut difference =
+            TableDiff { change: &mut change, family, dns: around.dns, names: &self.names };
+        if difference.write(&old.unwrap_or_default(), &new) {
+            BaseChains { change: &mut change, family, around }.judge(next);
+            self.generation = next;
+        }
+        change.commit(socket)?;
+        self.written = Some((around.clone(), new));
+        Ok(())
+    }
+
+    /// Takes out all that the table has but its counts and its chains at hooks: a packet could slip between one that goes and one that
+    /// comes.
+    fn clear(&self, socket: &NftSocket, change: &mut Transaction) -> Result<(), NftError> {
+        let table = table_of(self.family);
+        let all = |kind| {
+            let request = message::dump(table.family, kind, |it| {
+                it.string(1, table.name);
+            });
+            let mut all = socket.dump(&request)?;
+            all.retain(|it| text(it, 1) == Some(table.name));
+            Ok::<_, NftError>(all)
+        };
+        let (sets, chains) = (all(Kind::GetSet)?, all(Kind::GetChain)?);
+        change.table();
+        change.batch.delete(Kind::DeleteRule, |it| {
+            it.string(1, table.name);
+        });
+        for name in sets.iter().filter_map(|set| text(set, 2)) {
+            if ![drops::RECENT, drops::TOTALS].contains(&name) {
+                delete_set(change, self.family, name);
+            }
+        }
+        let unhooked = chains.iter().filter(|chain| attribute(chain, 4).is_none());
+        unhooked.filter_map(|chain| text(chain, 3)).for_each(|name| change.delete_chain(name));
+        Ok(())
+    }
+}
+
+fn text(message: &[u8], kind: u16) -> Option<&str> {
+    str::from_utf8(attribute(message, kind)?).ok().map(|text| text.trim_end_matches('\0'))
+}

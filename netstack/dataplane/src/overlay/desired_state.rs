@@ -1,0 +1,166 @@
+//! What the kernel should hold so that the pods of other nodes are reached. Pure.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use podium_link::Cidr;
+use podium_link::netlink::Route;
+
+use super::plan::{Tables, Tunnel};
+use super::{OverlayError, OverlayMode, OverlayPeer, first};
+
+/// NATs forget a silent flow of UDP after 30 seconds or more; one packet may be lost on the way.
+const KEEPALIVE_SECONDS: u16 = 14;
+
+/// This node's end of all ways.
+pub(super) struct LocalEndpoint<'a> {
+    pub(super) mode: &'a OverlayMode,
+    /// The overlay's own link, or else the uplink.
+    pub(super) link: u32,
+    /// The machine's address.
+    pub(super) own: IpAddr,
+    /// The node's own address among the pods'.
+    pub(super) node: Ipv4Addr,
+    /// All pod addresses in IPv6.
+    pub(super) ipv6: Option<Cidr>,
+    pub(super) behind_nat: bool,
+}
+
+impl LocalEndpoint<'_> {
+    /// The tables; parts to which there can be no way are named in `refused`.
+    pub(super) fn want(
+        &self,
+        peers: &BTreeMap<String, OverlayPeer>,
+        refused: &mut Vec<OverlayError>,
+    ) -> Tables {
+        let mut want = Tables::default();
+        for (name, peer) in peers {
+            let own = peer.pods.iter().map(|it| it.network()).filter(|it| it.address.is_ipv4());
+            let twins = own.clone().filter_map(|part| self.ipv6?.twin(part));
+            let parts: Vec<Cidr> = own.chain(twins).collect();
+            let Some(node) = parts.first().and_then(|part| first(*part)) else { continue };
+            if let OverlayMode::WireGuard(_) = self.mode {
+                let Some(key) = peer.public_key else { continue };
+                want.tunnels.insert(key, self.tunnel(peer, &parts));
+            }
+            for pods in parts {
+                match self.route(peer, node, pods, &mut want) {
+                    Some(route) => drop(want.routes.insert(pods, route)),
+                    None => refused.push(OverlayError::NoWay { node: name.clone(), pods }),
+                }
+            }
+        }
+        want
+    }
+
+    fn tunnel(&self, peer: &OverlayPeer, parts: &[Cidr]) -> Tunnel {
+        let hosts = peer.addresses.iter().map(|it| Cidr::new(*it, 128));
+        Tunnel {
+            endpoint: Some(peer.endpoint),
+            allowed: parts.iter().copied().chain(hosts).collect(),
+            keepalive_seconds: if self.behind_nat { KEEPALIVE_SECONDS } else { 0 },
+        }
+    }
+
+    /// The route to one part of the peer whose own pod address is `node`; what its gateway needs is added to `want`.
+    fn route(
+        &self,
+        peer: &OverlayPeer,
+        node: Ipv4Addr,
+        pods: Cidr,
+        want: &mut Tables,
+    ) -> Option<Route> {
+        let (underlay, is_ipv4) = (peer.endpoint.ip(), pods.address.is_ipv4());
+        let gateway = match self.mode {
+            OverlayMode::WireGuard(_) => None,
+            OverlayMode::Vxlan if underlay.is_ipv4() != self.own.is_ipv4() => return None,
+            OverlayMode::Vxlan => {
+                let gateway = if is_ipv4 { node.into() } else { link_local(node) };
+                let mac = hardware_address(node, underlay);
+                want.neighbours.insert(gateway, mac);
+                want.forwarding.insert(mac, underlay);
+                Some(gateway)
+            }
+            OverlayMode::Routes => {
+                let mut all = std::iter::once(underlay).chain(peer.addresses.iter().copied());
+                Some(all.find(|address| address.is_ipv4() == is_ipv4)?)
+            }
+        };
+        Some(Route {
+            destination: pods,
+            gateway,
+            link: self.link,
+            preferred_source: source(self.node, self.ipv6, pods),
+            metric: 0,
+            // The far end of a VXLAN link has no address of IPv4 that shares a network with ours.
+            onlink: *self.mode == OverlayMode::Vxlan && is_ipv4,
+        })
+    }
+}
+
+/// The node's own pod address in the family of `destination`.
+pub(super) fn source(node: Ipv4Addr, ipv6: Option<Cidr>, destination: Cidr) -> Option<IpAddr> {
+    if destination.address.is_ipv4() {
+        return Some(node.into());
+    }
+    Some(ipv6?.twin(Cidr::v4(node, 32))?.address)
+}
+
+/// A name in IPv6 for the far end of a VXLAN link. No link has it: it only stands for a hardware address.
+fn link_local(node: Ipv4Addr) -> IpAddr {
+    Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(node.to_bits())).into()
+}
+
+/// The hardware address of a node's VXLAN link, which all others can compute: locally administered (IEEE 802, bit 1 of the first
+/// byte), then the family that carries the link, and the node's own pod address.
+pub(super) fn hardware_address(node: Ipv4Addr, underlay: IpAddr) -> [u8; 6] {
+    let [a, b, c, d] = node.octets();
+    [0x02, if underlay.is_ipv4() { 0x50 } else { 0x56 }, a, b, c, d]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::overlay::PrivateKey;
+
+    fn cidr(text: &str) -> Cidr {
+        text.parse().expect(text)
+    }
+
+    /// Of a node with both families, whose one peer has IPv4 alone.
+    fn want(mode: &OverlayMode, behind_nat: bool) -> (Tables, Vec<String>) {
+        let (own, node) = (IpAddr::from([10, 77, 0, 1]), Ipv4Addr::new(10, 244, 0, 1));
+        let place =
+            LocalEndpoint { mode, link: 3, own, node, ipv6: Some(cidr("fd00::/64")), behind_nat };
+        let peer = OverlayPeer {
+            public_key: Some(PrivateKey::new([2; 32]).public()),
+            endpoint: ([10, 77, 0, 2], 51820).into(),
+            addresses: [].into(),
+            pods: vec![cidr("10.244.1.0/24")],
+            roams: false,
+        };
+        let mut refused = Vec::new();
+        let tables = place.want(&[("n2".to_owned(), peer)].into(), &mut refused);
+        (tables, refused.iter().map(ToString::to_string).collect())
+    }
+
+    #[test]
+    fn one_tunnel_carries_both_families_and_is_kept_open_from_behind_nat() {
+        let mode = OverlayMode::WireGuard(PrivateKey::new([1; 32]));
+        for (behind_nat, seconds) in [(false, 0), (true, KEEPALIVE_SECONDS)] {
+            let (mut tables, refused) = want(&mode, behind_nat);
+            let (_, tunnel) = tables.tunnels.pop_first().expect("a tunnel");
+            let parts = [cidr("10.244.1.0/24"), cidr("fd00::af4:100/120")];
+            assert_eq!((tunnel.allowed, tunnel.keepalive_seconds), (parts.into(), seconds));
+            assert_eq!(tables.routes[&parts[1]].preferred_source, "fd00::af4:1".parse().ok());
+            assert_eq!(refused, Vec::<String>::new());
+        }
+    }
+
+    #[test]
+    fn without_a_tunnel_a_family_needs_machines_that_have_it() {
+        let (tables, refused) = want(&OverlayMode::Routes, false);
+        assert_eq!(tables.routes.into_keys().collect::<Vec<_>>(), [cidr("10.244.1.0/24")]);
+        assert_eq!(refused, ["node n2 has no address by which fd00::af4:100/120 could be reached"]);
+    }
+}

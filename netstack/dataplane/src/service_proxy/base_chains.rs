@@ -1,0 +1,202 @@
+//! The table's fixed part: its sets, and the chains at the kernel's hooks.
+//!
+//! ```text
+//! prerouting, output (nat)     a service's address and port lead to the chain of its shape
+//! postrouting (nat)            a pod that a service leads to itself, and a client at 127.0.0.1 → the node's pod address
+//!                              from elsewhere, by a service, to elsewhere → an address of this node
+//!                              from a pod, to no pod, service or node → masquerade
+//! forward, output-filter       an address of services that no row has → refused
+//!                              to a pod of this node that is not in set "hairpin", so not there → reset or refused
+//! raw-prerouting, raw-output   the DNS address is not tracked
+//! raw-loopback                 127.0.0.0/8 comes from loopback alone
+//! ```
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use podium_link::Cidr;
+
+use super::elements::{ClientScope, Set, address_type, joined};
+use super::endpoint_chains::{EndpointChain, SHAPES};
+use super::packet::AddressField::{Destination, Source};
+use super::packet::Packet;
+use super::{HAIRPIN, NODES};
+use crate::ip_family::{Family, FamilyConfig, octets};
+use crate::nft::expression::{Expressions, Header, Register, Verdict};
+use crate::nft::transaction::{Hook, SetType, Transaction, data_type};
+
+const GUARD: &str = "guard";
+const FIRST: Register = Packet::FIRST;
+const LOOPBACK: Cidr = Cidr { address: IpAddr::V4(Ipv4Addr::LOCALHOST), prefix_length: 8 };
+
+/// What is there stays, except the rules of the base chains, which are written anew.
+pub(super) fn write(config: &FamilyConfig, more_services: &BTreeSet<Cidr>) -> Transaction {
+    let family = config.family();
+    let mut transaction = Transaction::new(super::id(family));
+    transaction.table();
+    for set in Set::ALL {
+        transaction.set(set.name(), set.holds(family));
+    }
+    let set = |parts: &[u32]| SetType { key: joined(family, &[parts]), value: None, flags: 0 };
+    transaction
+        .set(SHAPES, SetType { value: Some((data_type::VERDICT, 0)), ..set(&EndpointChain::TYPE) });
+    transaction.set(HAIRPIN, set(&[address_type(family); 2]));
+    transaction.set(NODES, set(&[address_type(family)]));
+    transaction.chain(GUARD);
+    destinations(&mut transaction, config);
+    sources(&mut transaction, config);
+    refusals(&mut transaction, config, more_services);
+    untracked(&mut transaction, config);
+    if family == Family::V4 {
+        keep_loopback(&mut transaction);
+    }
+    transaction
+}
+
+/// The rules that let only some clients to a service: one look-up for each length that a range can have.
+pub(super) fn guard(transaction: &mut Transaction, family: Family) {
+    let packet = Packet(family);
+    transaction.empty_chain(GUARD);
+    for length in 0..=family.bits() {
+        transaction.rule(GUARD, |it| {
+            packet.service(it, ClientScope::Any);
+            it.constant(packet.tail(), &u32::from(length).to_ne_bytes());
+            packet.network(it, Source, length, Register(packet.tail().0 + 1));
+            it.in_set(Set::Allowed.name(), packet.key()).verdict(Verdict::Return);
+        });
+    }
+    transaction.rule(GUARD, |it| {
+        it.verdict(Verdict::Drop);
+    });
+}
+
+fn destinations(transaction: &mut Transaction, config: &FamilyConfig) {
+    let packet = Packet(config.family());
+    let to_its_shape = |it: &mut Expressions<'_>, side| {
+        packet.service(it, side);
+        it.value_by_map(Set::Services.name(), packet.key(), packet.tail())
+            .verdict_by_map(SHAPES, packet.tail());
+    };
+    for (chain, hook) in [("prerouting", Hook::Prerouting), ("output", Hook::Output)] {
+        // NF_IP_PRI_NAT_DST.
+        transaction.base_chain(chain, "nat", hook, -100);
+        transaction.rule(chain, |it| {
+            packet.service(it, ClientScope::Any);
+            it.in_set(Set::Guarded.name(), packet.key()).verdict(Verdict::Jump(GUARD));
+        });
+        if matches!(hook, Hook::Prerouting) {
+            transaction.rule(chain, |it| {
+                packet.within(it, Source, config.cluster_pods, false);
+                to_its_shape(it, ClientScope::Outside);
+            });
+        }
+        transaction.rule(chain, |it| to_its_shape(it, ClientScope::Any));
+    }
+}
+
+fn sources(transaction: &mut Transaction, config: &FamilyConfig) {
+    const CHAIN: &str = "postrouting";
+    let (family, packet) = (config.family(), Packet(config.family()));
+    let from_the_node = |it: &mut Expressions<'_>| {
+        it.constant(FIRST, &octets(config.node_address())).source(family.number(), FIRST);
+    };
+    // NF_IP_PRI_NAT_SRC.
+    transaction.base_chain(CHAIN, "nat", Hook::Postrouting, 100);
+    transaction.rule(CHAIN, |it| {
+        packet.address(it, Source, FIRST);
+        packet.address(it, Destination, Register(packet.words()));
+        from_the_node(it.in_set(HAIRPIN, FIRST));
+    });
+    if family == Family::V4 {
+        transaction.rule(CHAIN, |it| {
+            packet.within(it.redirected(FIRST), Source, LOOPBACK, true);
+            from_the_node(it);
+        });
+    }
+    // Answers to clients that came by this node have to come back by it, or the client does not know them.
+    for to_pod in [true, false] {
+        transaction.rule(CHAIN, |it| {
+            packet.within(it.redirected(FIRST), Source, config.node_pods, false);
+            packet.within(it, Destination, config.node_pods, false);
+            packet.within(it, Destination, config.cluster_pods, to_pod);
+            if to_pod {
+                from_the_node(it);
+            } else {
+                it.masquerade();
+            }
+        });
+    }
+    transaction.rule(CHAIN, |it| {
+        packet.address(it, Destination, FIRST);
+        it.in_set(NODES, FIRST).verdict(Verdict::Accept);
+    });
+    transaction.rule(CHAIN, |it| {
+        packet.within(it, Source, config.node_pods, true);
+        packet.within(it, Destination, config.cluster_pods, false);
+        it.masquerade();
+    });
+}
+
+fn refusals(transaction: &mut Transaction, config: &FamilyConfig, more_services: &BTreeSet<Cidr>) {
+    let (family, packet) = (config.family(), Packet(config.family()));
+    let to_gone_pod = |it: &mut Expressions<'_>| {
+        packet.within(it, Destination, config.node_pods, true);
+        packet.is(it, Destination, config.node_address(), false);
+        packet.address(it, Destination, Register(packet.words()));
+        it.not_in_set(HAIRPIN, FIRST);
+    };
+    for (chain, hook) in [("forward", Hook::Forward), ("output-filter", Hook::Output)] {
+        transaction.base_chain(chain, "filter", hook, 0);
+        for services in [&config.services].into_iter().chain(more_services) {
+            transaction.rule(chain, |it| {
+                packet.within(it, Destination, *services, true);
+                if let Some(dns) = config.dns {
+                    packet.is(it, Destination, dns, false);
+                }
+                it.refuse(family.number());
+            });
+        }
+        // Nobody else answers for a pod that is gone: its clients would wait for as long as TCP repeats itself.
+        transaction.rule(chain, |it| {
+            to_gone_pod(it);
+            Packet::reset(it);
+        });
+        transaction.rule(chain, |it| {
+            to_gone_pod(it);
+            it.refuse(family.number());
+        });
+    }
+}
+
+fn untracked(transaction: &mut Transaction, config: &FamilyConfig) {
+    let Some(dns) = config.dns else { return };
+    for (chain, hook) in [("raw-prerouting", Hook::Prerouting), ("raw-output", Hook::Output)] {
+        // NF_IP_PRI_RAW: before conntrack.
+        transaction.base_chain(chain, "filter", hook, -300);
+        // Questions to the DNS address, and its answers.
+        for (end, port_offset) in [(Destination, 2), (Source, 0)] {
+            transaction.rule(chain, |it| {
+                Packet(config.family()).is(it, end, dns, true);
+                it.payload(FIRST, Header::Transport, port_offset, 2);
+                it.compare(FIRST, true, &53u16.to_be_bytes()).no_track();
+            });
+        }
+    }
+}
+
+/// Pods' links carry loopback's addresses, so that a host port can be at 127.0.0.1; but only between the rewriting of an address and its
+/// undoing. Nobody else gets to what listens there (CVE-2020-8558).
+fn keep_loopback(transaction: &mut Transaction) {
+    const CHAIN: &str = "raw-loopback";
+    const META_IIF: u32 = 4;
+    const LOOPBACK_LINK: u32 = 1;
+    transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -300);
+    for end in [Source, Destination] {
+        transaction.rule(CHAIN, |it| {
+            Packet(Family::V4).within(it, end, LOOPBACK, true);
+            it.meta(FIRST, META_IIF)
+                .compare(FIRST, false, &LOOPBACK_LINK.to_ne_bytes())
+                .verdict(Verdict::Drop);
+        });
+    }
+}

@@ -1,0 +1,245 @@
+//! A row of the service table as elements of sets, and the difference between two lots of those.
+//!
+//! Each part of a key or value starts at a multiple of four bytes, as registers do. Ports are in the order of packets, other numbers in
+//! the host's.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::endpoint_chains::EndpointChain;
+use super::packet::Packet;
+use crate::ip_family::{Family, octets};
+use crate::nft::socket::{NftError, NftSocket};
+use crate::nft::transaction::{SetType, TableId, Transaction, Value, data_type};
+use crate::services::{Endpoint, ServiceAddress, ServiceRow};
+
+/// For which clients an element is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ClientScope {
+    /// For all that have none of their own.
+    Any = 0,
+    /// For those that are neither a pod nor this node.
+    Outside = 1,
+}
+
+impl ClientScope {
+    pub(super) fn bytes(self) -> [u8; 4] {
+        (self as u32).to_ne_bytes()
+    }
+}
+
+/// The sets that rows are in. All keys begin with the service's: address, protocol, port and side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Set {
+    /// To its shape.
+    Services,
+    /// With a number from 0 on, to an endpoint.
+    Endpoints,
+    /// With an endpoint, if clients stay: whether the one that a client had is still one.
+    Members,
+    /// If only some may come.
+    Guarded,
+    /// With the length and the network of a range that may.
+    Allowed,
+}
+
+/// The type of parts that follow each other, and their bytes.
+pub(super) fn joined(family: Family, parts: &[&[u32]]) -> (u32, u32) {
+    let parts = parts.concat();
+    let words = |part: &u32| if *part == address_type(family) { Packet(family).words() } else { 1 };
+    (data_type::joined(&parts), 4 * parts.iter().map(words).sum::<u32>())
+}
+
+pub(super) fn address_type(family: Family) -> u32 {
+    match family {
+        Family::V4 => data_type::IPV4,
+        Family::V6 => data_type::IPV6,
+    }
+}
+
+pub(super) fn service_type(family: Family) -> [u32; 4] {
+    [address_type(family), data_type::PROTOCOL, data_type::PORT, data_type::MARK]
+}
+
+pub(super) fn endpoint_type(family: Family) -> [u32; 2] {
+    [address_type(family), data_type::PORT]
+}
+
+impl Set {
+    pub(super) const ALL: [Self; 5] =
+        [Self::Services, Self::Endpoints, Self::Members, Self::Guarded, Self::Allowed];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Services => "services",
+            Self::Endpoints => "endpoints",
+            Self::Members => "members",
+            Self::Guarded => "guarded",
+            Self::Allowed => "allowed",
+        }
+    }
+
+    pub(super) fn holds(self, family: Family) -> SetType {
+        let (endpoint, range) = (endpoint_type(family), [data_type::MARK, address_type(family)]);
+        let (more, value): (&[u32], Option<&[u32]>) = match self {
+            Self::Services => (&[], Some(&EndpointChain::TYPE)),
+            Self::Endpoints => (&[data_type::MARK], Some(&endpoint)),
+            Self::Members => (&endpoint, None),
+            Self::Guarded => (&[], None),
+            Self::Allowed => (&range, None),
+        };
+        let key = joined(family, &[&service_type(family), more]);
+        SetType { key, value: value.map(|value| joined(family, &[value])), flags: 0 }
+    }
+}
+
+/// Keys and their values, which are empty in sets that are no maps.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Elements(BTreeMap<Set, BTreeMap<Vec<u8>, Vec<u8>>>);
+
+impl Elements {
+    /// Of those rows that are of the family.
+    pub(super) fn of<'a>(
+        family: Family,
+        rows: impl Iterator<Item = (&'a ServiceAddress, &'a ServiceRow)>,
+    ) -> Self {
+        let mut elements = Self::default();
+        for (service, row) in rows.filter(|(service, _)| Family::of(service.address) == family) {
+            elements.add_side(service, ClientScope::Any, row, &row.endpoints);
+            if let Some(outside) = &row.outside {
+                elements.add_side(service, ClientScope::Outside, row, outside);
+            }
+            let Some(sources) = &row.sources else { continue };
+            let key = key(service, ClientScope::Any);
+            for range in sources.iter().filter(|range| Family::of(range.address) == family) {
+                let length = u32::from(range.prefix_length).to_ne_bytes();
+                elements.add(
+                    Set::Allowed,
+                    &[&key, &length, &octets(range.network().address)],
+                    Vec::new(),
+                );
+            }
+            elements.add(Set::Guarded, &[&key], Vec::new());
+        }
+        elements
+    }
+
+    /// All that the kernel has.
+    pub(super) fn read(socket: &NftSocket, table: TableId) -> Result<Self, NftError> {
+        let read = |set: Set| {
+            let elements = table.elements(socket, set.name())?.into_iter();
+            Ok((set, elements.map(|it| (it.key, it.value)).collect()))
+        };
+        Set::ALL.into_iter().map(read).collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(super) fn has(&self, set: Set) -> bool {
+        self.in_set(set).next().is_some()
+    }
+
+    /// One for each side of each row.
+    pub(super) fn shapes(&self) -> impl Iterator<Item = EndpointChain> {
+        self.in_set(Set::Services).filter_map(|(_, shape)| EndpointChain::parse(shape))
+    }
+
+    /// Writes what makes the other of these, and nothing else.
+    pub(super) fn turn_into(&self, other: &Self, transaction: &mut Transaction) {
+        for set in Set::ALL {
+            transaction.delete_elements(set.name(), self.beyond(other, set).map(|(key, _)| key));
+            let new = other.beyond(self, set).map(|(key, value)| {
+                (key, if value.is_empty() { Value::None } else { Value::Bytes(value) })
+            });
+            transaction.add_elements(set.name(), new);
+        }
+    }
+
+    /// Those that the other has not, or with another value.
+    fn beyond<'a>(
+        &'a self,
+        other: &'a Self,
+        set: Set,
+    ) -> impl Iterator<Item = (&'a Vec<u8>, &'a Vec<u8>)> {
+        let other = other.0.get(&set);
+        self.in_set(set)
+            .filter(move |(key, value)| other.and_then(|other| other.get(*key)) != Some(*value))
+    }
+
+    fn in_set(&self, set: Set) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
+        self.0.get(&set).into_iter().flatten()
+    }
+
+    fn add(&mut self, set: Set, key: &[&[u8]], value: Vec<u8>) {
+        self.0.entry(set).or_default().insert(key.concat(), value);
+    }
+
+    fn add_side(
+        &mut self,
+        service: &ServiceAddress,
+        side: ClientScope,
+        row: &ServiceRow,
+        endpoints: &BTreeSet<Endpoint>,
+    ) {
+        let key = key(service, side);
+        let seconds =
+            row.affinity.map_or(0, |time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
+        let mut count = 0u32;
+        for endpoint in
+            endpoints.iter().filter(|it| it.address.is_ipv4() == service.address.is_ipv4())
+        {
+            let value = [&octets(endpoint.address)[..], &port(endpoint.port)].concat();
+            if seconds > 0 {
+                self.add(Set::Members, &[&key, &value], Vec::new());
+            }
+            self.add(Set::Endpoints, &[&key, &count.to_ne_bytes()], value);
+            count += 1;
+        }
+        self.add(Set::Services, &[&key], EndpointChain { side, count, seconds }.bytes());
+    }
+}
+
+fn key(service: &ServiceAddress, side: ClientScope) -> Vec<u8> {
+    let protocol = [service.protocol.number(), 0, 0, 0];
+    [&octets(service.address)[..], &protocol, &port(service.port), &side.bytes()].concat()
+}
+
+fn port(number: u16) -> [u8; 4] {
+    let [high, low] = number.to_be_bytes();
+    [high, low, 0, 0]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::services::{Protocol, ServiceTable};
+
+    fn table(network: &str, endpoints: &[u8]) -> ServiceTable {
+        let address = |last: u8| format!("{network}{last}").parse().expect("an address");
+        let endpoints = endpoints.iter().map(|last| Endpoint { address: address(*last), port: 80 });
+        let mut row: ServiceRow = endpoints.collect();
+        row.affinity = Some(Duration::from_secs(10));
+        row.sources = Some([podium_link::Cidr::new(address(0), 8)].into());
+        [(ServiceAddress { address: address(1), protocol: Protocol::Tcp, port: 80 }, row)].into()
+    }
+
+    #[test]
+    fn every_element_is_as_long_as_its_set_says_in_both_families() {
+        for (family, network) in [(Family::V4, "10.0.0."), (Family::V6, "fd00::")] {
+            let elements = Elements::of(family, table(network, &[2]).iter());
+            for set in Set::ALL {
+                let (key, value) = elements.in_set(set).next().expect("an element");
+                let holds = set.holds(family);
+                let expected = (holds.key.1 as usize, holds.value.map_or(0, |it| it.1 as usize));
+                assert_eq!((key.len(), value.len()), expected, "{set:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_endpoint_that_is_replaced_leaves_the_others_alone() {
+        let of = |endpoints| Elements::of(Family::V4, table("10.0.0.", endpoints).iter());
+        let (before, after) = (of(&[2, 3, 4]), of(&[2, 3, 5]));
+        assert_eq!(Set::ALL.map(|set| after.beyond(&before, set).count()), [0, 1, 1, 0, 0]);
+        assert_eq!(Elements::of(Family::V6, table("10.0.0.", &[2]).iter()), Elements::default());
+    }
+}

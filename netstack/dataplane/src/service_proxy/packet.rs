@@ -1,0 +1,106 @@
+//! Where a packet of either family has what the rules look at, and in which registers they keep it.
+//!
+//! ```text
+//! │ client │ address . protocol . port . side │ tail │      an address takes one register, or four; all else one
+//! ```
+//!
+//! Every key of a set is a run of these, and with IPv6 they are all sixteen.
+
+use std::net::IpAddr;
+
+use podium_link::Cidr;
+
+use super::elements::ClientScope;
+use crate::ip_family::{Family, octets};
+use crate::nft::expression::{Expressions, Header, Register};
+use crate::services::Protocol;
+
+/// One of a packet's two ends.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum AddressField {
+    Source,
+    Destination,
+}
+
+/// A packet of one family.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Packet(pub(super) Family);
+
+impl Packet {
+    pub(super) const FIRST: Register = Register(0);
+
+    /// How many registers an address takes.
+    pub(super) fn words(self) -> u32 {
+        u32::from(self.0.bits() / 32)
+    }
+
+    /// Where the service's key begins.
+    pub(super) fn key(self) -> Register {
+        Register(self.words())
+    }
+
+    /// What follows the key.
+    pub(super) fn tail(self) -> Register {
+        Register(2 * self.words() + 3)
+    }
+
+    pub(super) fn address(self, it: &mut Expressions<'_>, end: AddressField, to: Register) {
+        let offset = match (self.0, end) {
+            (Family::V4, AddressField::Source) => 12,
+            (Family::V4, AddressField::Destination) => 16,
+            (Family::V6, AddressField::Source) => 8,
+            (Family::V6, AddressField::Destination) => 24,
+        };
+        it.payload(to, Header::Network, offset, 4 * self.words());
+    }
+
+    /// Only the first bits of an address.
+    pub(super) fn network(
+        self,
+        it: &mut Expressions<'_>,
+        end: AddressField,
+        prefix_length: u8,
+        to: Register,
+    ) {
+        let mask = u128::MAX.checked_shl(128 - u32::from(prefix_length)).unwrap_or(0);
+        self.address(it, end, to);
+        it.mask(to, &mask.to_be_bytes()[..usize::from(self.0.bits() / 8)]);
+    }
+
+    /// The key of the service that the packet goes to.
+    pub(super) fn service(self, it: &mut Expressions<'_>, side: ClientScope) {
+        let after = 2 * self.words();
+        self.address(it, AddressField::Destination, self.key());
+        it.protocol(Register(after)).payload(Register(after + 1), Header::Transport, 2, 2);
+        it.constant(Register(after + 2), &side.bytes());
+    }
+
+    /// Goes on only if that end is (or is not) in the range.
+    pub(super) fn within(
+        self,
+        it: &mut Expressions<'_>,
+        end: AddressField,
+        range: Cidr,
+        inside: bool,
+    ) {
+        self.network(it, end, range.prefix_length, Self::FIRST);
+        it.compare(Self::FIRST, inside, &octets(range.network().address));
+    }
+
+    /// Goes on only if that end is (or is not) the address.
+    pub(super) fn is(
+        self,
+        it: &mut Expressions<'_>,
+        end: AddressField,
+        address: IpAddr,
+        equal: bool,
+    ) {
+        self.address(it, end, Self::FIRST);
+        it.compare(Self::FIRST, equal, &octets(address));
+    }
+
+    /// Resets a connection of TCP: unlike ICMP, the kernel does not ration that.
+    pub(super) fn reset(it: &mut Expressions<'_>) {
+        it.protocol(Self::FIRST).compare(Self::FIRST, true, &[Protocol::Tcp.number()]).reset();
+    }
+}

@@ -1,0 +1,134 @@
+//! What has been served: the last requests, a line each, and counts by route. Nothing is written out before somebody asks.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use podium_telemetry::{Exposition, Histogram};
+
+use crate::lock;
+
+/// About 2 MiB at most.
+const LINES_MAX: usize = 4096;
+/// Of method, host and path together.
+const ASKED_BYTES_MAX: usize = 256;
+/// As nginx has it: the client has gone before its answer.
+const GONE: u16 = 499;
+
+/// One request. Its query is left out, as it often holds secrets.
+#[derive(Debug)]
+pub(crate) struct AccessLogEntry {
+    began: Instant,
+    took: Duration,
+    client: IpAddr,
+    asked: String,
+    pub(crate) status: u16,
+    pub(crate) bytes: u64,
+    pub(crate) route: Option<Arc<str>>,
+    pub(crate) endpoint: Option<SocketAddr>,
+}
+
+impl AccessLogEntry {
+    /// Of a request that begins now.
+    pub(crate) fn begin(client: IpAddr, [method, host, path]: [&str; 3]) -> Self {
+        let parts = [method, " ", host, path];
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        let mut asked = String::with_capacity(length.min(ASKED_BYTES_MAX));
+        for part in parts {
+            asked.push_str(&part[..part.floor_char_boundary(ASKED_BYTES_MAX - asked.len())]);
+        }
+        let (began, took) = (Instant::now(), Duration::ZERO);
+        Self { began, took, client, asked, status: GONE, bytes: 0, route: None, endpoint: None }
+    }
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct AccessLog(Mutex<LogState>);
+
+#[derive(Debug, Default)]
+struct LogState {
+    lines: VecDeque<AccessLogEntry>,
+    tallies: BTreeMap<Option<Arc<str>>, RouteStats>,
+}
+
+#[derive(Debug, Default)]
+struct RouteStats {
+    by_status: BTreeMap<u16, u64>,
+    bytes: u64,
+    times: Histogram,
+}
+
+impl AccessLog {
+    /// A request has ended.
+    pub(crate) fn note(&self, mut line: AccessLogEntry) {
+        line.took = line.began.elapsed();
+        let mut kept = lock(&self.0);
+        let tally = kept.tallies.entry(line.route.clone()).or_default();
+        let total = tally.by_status.entry(line.status).or_default();
+        *total = total.saturating_add(1);
+        tally.bytes = tally.bytes.saturating_add(line.bytes);
+        tally.times.note(line.took, 1);
+        if kept.lines.len() == LINES_MAX {
+            kept.lines.pop_front();
+        }
+        kept.lines.push_back(line);
+    }
+
+    /// Forgets the counts of routes that are no more.
+    pub(crate) fn keep_routes(&self, exists: impl Fn(&str) -> bool) {
+        lock(&self.0).tallies.retain(|route, _| route.as_deref().is_none_or(&exists));
+    }
+
+    pub(crate) fn log(&self) -> String {
+        let (now, wall, mut text) = (Instant::now(), SystemTime::now(), String::new());
+        for line in &lock(&self.0).lines {
+            let AccessLogEntry { began, took, client, asked, status, bytes, route, endpoint } =
+                line;
+            let age = now.saturating_duration_since(*began);
+            let time = jiff::Timestamp::try_from(wall.checked_sub(age).unwrap_or(wall));
+            let (time, seconds) = (time.unwrap_or_default(), took.as_secs_f64());
+            let route = route.as_deref().unwrap_or("-");
+            let endpoint = endpoint.map_or_else(|| "-".to_owned(), |it| it.to_string());
+            // Writing to a string does not fail.
+            let _ = writeln!(
+                text,
+                "{time:.3} {client} {asked:?} {status} {bytes} {seconds:.3} {route} {endpoint}"
+            );
+        }
+        text
+    }
+
+    pub(crate) fn write(&self, page: &mut Exposition) {
+        let kept = lock(&self.0);
+        let each = || kept.tallies.iter().map(|(route, it)| (route.as_deref().unwrap_or(""), it));
+        page.counter("podium_gateway_requests_total", "Requests, by their route and answer.");
+        for (route, tally) in each() {
+            for (status, count) in &tally.by_status {
+                page.count(&[("code", &status.to_string()), ("route", route)], *count);
+            }
+        }
+        page.counter("podium_gateway_response_bytes_total", "Of the bodies of answers.");
+        each().for_each(|(route, tally)| page.count(&[("route", route)], tally.bytes));
+        page.histogram("podium_gateway_request_duration_seconds", "Until the end of the answer.");
+        each().for_each(|(route, tally)| page.times(&[("route", route)], &tally.times));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_has_an_end_and_a_line_for_each_request_whatever_it_holds() {
+        let (journal, path) = (AccessLog::default(), "/\n\"é".repeat(1000));
+        for _ in 0..=LINES_MAX {
+            journal.note(AccessLogEntry::begin([10, 0, 0, 1].into(), ["GET", "a.org", &path]));
+        }
+        let log = journal.log();
+        assert_eq!(log.lines().count(), LINES_MAX);
+        assert!(log.lines().all(|line| line.len() < 2 * ASKED_BYTES_MAX));
+    }
+}

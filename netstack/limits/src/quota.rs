@@ -1,0 +1,152 @@
+//! A quantity that many take from: bounded for all together, and for each of them.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::QuotaLimits;
+
+/// See the module. Cheap to clone; clones take from the same.
+#[derive(Debug)]
+pub struct Quota<Who: Ord> {
+    bounds: QuotaLimits,
+    taken: Arc<Mutex<QuotaUsage<Who>>>,
+}
+
+#[derive(Debug)]
+struct QuotaUsage<Who> {
+    all: usize,
+    each: BTreeMap<Who, usize>,
+}
+
+/// What somebody has taken; given back when dropped.
+#[derive(Debug)]
+pub struct QuotaPermit<Who: Ord + Clone> {
+    shares: Quota<Who>,
+    who: Who,
+    amount: AtomicUsize,
+}
+
+impl<Who: Ord> Clone for Quota<Who> {
+    fn clone(&self) -> Self {
+        Self { bounds: self.bounds, taken: Arc::clone(&self.taken) }
+    }
+}
+
+impl<Who: Ord + Clone> Quota<Who> {
+    /// All of it is there.
+    #[must_use]
+    pub fn new(bounds: QuotaLimits) -> Self {
+        let taken = QuotaUsage { all: 0, each: BTreeMap::new() };
+        Self { bounds, taken: Arc::new(Mutex::new(taken)) }
+    }
+
+    /// Takes so much; `None` if that is more than there is, or than this one may have.
+    #[must_use]
+    pub fn take(&self, who: Who, amount: usize) -> Option<QuotaPermit<Who>> {
+        let share = QuotaPermit { shares: self.clone(), who, amount: AtomicUsize::new(0) };
+        share.grow(amount).then_some(share)
+    }
+
+    /// How much is taken, by all.
+    #[must_use]
+    pub fn taken(&self) -> usize {
+        self.lock().all
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, QuotaUsage<Who>> {
+        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<Who: Ord + Clone> QuotaPermit<Who> {
+    /// Takes more; `false` if it may not, and then it has what it had.
+    #[must_use]
+    pub fn grow(&self, more: usize) -> bool {
+        let QuotaLimits { all, each } = self.shares.bounds;
+        let mut taken = self.shares.lock();
+        let own = taken.each.get(&self.who).copied().unwrap_or_default();
+        if more > all.saturating_sub(taken.all) || more > each.saturating_sub(own) {
+            return false;
+        }
+        taken.all += more;
+        taken.each.insert(self.who.clone(), own + more);
+        self.amount.fetch_add(more, Ordering::Relaxed);
+        true
+    }
+
+    /// Whose it is.
+    pub fn who(&self) -> &Who {
+        &self.who
+    }
+
+    /// Takes more for the same one, to be given back by itself.
+    #[must_use]
+    pub fn beside(&self, amount: usize) -> Option<Self> {
+        self.shares.take(self.who.clone(), amount)
+    }
+
+    /// All that this has, to be given back by itself; this has nothing then.
+    #[must_use]
+    pub fn hand_over(&self) -> Self {
+        let amount = AtomicUsize::new(self.amount.swap(0, Ordering::Relaxed));
+        Self { shares: self.shares.clone(), who: self.who.clone(), amount }
+    }
+}
+
+impl<Who: Ord + Clone> Drop for QuotaPermit<Who> {
+    fn drop(&mut self) {
+        let amount = *self.amount.get_mut();
+        let mut taken = self.shares.lock();
+        taken.all = taken.all.saturating_sub(amount);
+        if let Some(own) = taken.each.get_mut(&self.who) {
+            *own = own.saturating_sub(amount);
+            if *own == 0 {
+                taken.each.remove(&self.who);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn one_leaves_room_for_others_and_gives_back() {
+        let shares = Quota::new(QuotaLimits { all: 10, each: 6 });
+        let first = shares.take("a", 4).expect("there is room");
+        assert!(!first.grow(3) && first.grow(2));
+        assert!(shares.take("a", 1).is_none());
+        assert!(shares.take("b", 5).is_none());
+        let second = shares.take("b", 4).expect("there is room");
+        assert!(shares.take("c", 1).is_none() && shares.take("c", usize::MAX).is_none());
+        drop(first);
+        assert_eq!(shares.taken(), 4);
+        drop(second);
+        assert!(shares.lock().each.is_empty(), "nobody is remembered for nothing");
+    }
+
+    proptest! {
+        #[test]
+        fn no_more_is_taken_than_there_is(steps in prop::collection::vec((0u8..4, 0usize..40, any::<bool>()), 0..60)) {
+            let shares = Quota::new(QuotaLimits { all: 100, each: 50 });
+            let mut held: Vec<QuotaPermit<u8>> = Vec::new();
+            for (who, amount, gives_back) in steps {
+                if gives_back && !held.is_empty() {
+                    held.remove(amount % held.len());
+                } else {
+                    held.extend(shares.take(who, amount));
+                }
+                let of = |share: &QuotaPermit<u8>| share.amount.load(Ordering::Relaxed);
+                prop_assert_eq!(shares.taken(), held.iter().map(of).sum::<usize>());
+                prop_assert!(shares.taken() <= 100);
+                for who in 0..4 {
+                    prop_assert!(held.iter().filter(|share| share.who == who).map(of).sum::<usize>() <= 50);
+                }
+            }
+        }
+    }
+}

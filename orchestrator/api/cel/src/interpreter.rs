@@ -1,0 +1,160 @@
+//! CEL as Kubernetes has it.
+//!
+//! The parser, the values and Kubernetes' functions are the library's. The walk over an expression is ours ([`scope`]): the
+//! library's copies all below a field whenever it is selected, takes a field of what has none for `false`, and knows no types as
+//! values, no objects (`JSONPatch{…}`), no macros of two variables and nothing that is computed only if it is used.
+//!
+//! Nothing knows types before it runs: a field that no schema has is an error when it is selected.
+
+mod authorizer;
+mod check;
+mod functions;
+mod macros;
+mod operators;
+mod preprocess;
+mod scope;
+#[cfg(test)]
+mod tests;
+pub(crate) mod values;
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use kube_cel::KubeCelExt as _;
+use kube_cel::cel::common::ast::{CallExpr, Expr};
+use kube_cel::cel::parser::Parser;
+use kube_cel::cel::{Context, ExecutionError, IdedExpr, Value};
+use regex::Regex;
+
+pub(crate) use scope::Scope;
+
+/// A value, or why there is none.
+pub(crate) type Outcome = Result<Value, String>;
+
+/// Kubernetes' limit, which is in characters.
+const EXPRESSION_BYTES_MAX: usize = 100_000;
+/// More than the rules of all of a large cluster's definitions. Beyond it, all are parsed anew.
+const PROGRAMS_MAX: usize = 4096;
+const PATTERNS_MAX: usize = 256;
+/// An error may quote a value, which may be a whole object.
+const ERROR_CHARACTERS_MAX: usize = 1000;
+const NO_OVERLOAD: &str = "no such overload";
+
+/// The functions, and what was parsed before.
+pub(crate) struct Interpreter {
+    library: Context<'static>,
+    programs: RefCell<HashMap<String, Rc<Program>>>,
+    patterns: RefCell<HashMap<String, Rc<Regex>>>,
+}
+
+/// An expression that was parsed.
+pub(crate) struct Program {
+    tree: IdedExpr,
+    /// Whether it names `oldSelf`.
+    pub(crate) is_transition: bool,
+}
+
+impl Interpreter {
+    pub(crate) fn new() -> Self {
+        let library = Context::default().with_all();
+        Self { library, programs: RefCell::default(), patterns: RefCell::default() }
+    }
+
+    /// Whether an expression parses, and names only these variables and functions that exist.
+    pub(crate) fn check(&self, expression: &str, variables: &[String]) -> Result<(), String> {
+        let program = self.program(expression)?;
+        let Some(name) = check::undeclared(self, &program.tree, variables).into_iter().next()
+        else {
+            return Ok(());
+        };
+        Err(format!("compilation failed: ERROR: <input>: undeclared reference to '{name}'"))
+    }
+
+    pub(crate) fn program(&self, expression: &str) -> Result<Rc<Program>, String> {
+        remembered(&self.programs, PROGRAMS_MAX, expression, || {
+            if expression.len() > EXPRESSION_BYTES_MAX {
+                return Err(format!("compilation failed: over {EXPRESSION_BYTES_MAX} bytes"));
+            }
+            let tree =
+                Parser::new().enable_optional_syntax(true).parse(&preprocess::plain(expression));
+            let tree = tree.map_err(|errors| short(&format!("compilation failed: {errors}")))?;
+            let is_transition = check::undeclared(self, &tree, &[]).contains("oldSelf");
+            Ok(Program { tree, is_transition })
+        })
+    }
+
+    fn pattern(&self, pattern: &str) -> Result<Rc<Regex>, String> {
+        remembered(&self.patterns, PATTERNS_MAX, pattern, || {
+            Regex::new(&podium_types::re2::translate(pattern)?)
+                .map_err(|error| short(&error.to_string()))
+        })
+    }
+
+    /// Whether the library has a function of this name.
+    fn has(&self, function: &str) -> bool {
+        let called = self.resolve(function, None, &[]);
+        !matches!(called, Err(ExecutionError::UndeclaredReference(_)))
+    }
+
+    /// Calls a function of the library.
+    fn call(&self, function: &str, this: Option<&Value>, arguments: &[Value]) -> Outcome {
+        self.resolve(function, this, arguments).map_err(|error| said(&error))
+    }
+
+    fn resolve(
+        &self,
+        function: &str,
+        this: Option<&Value>,
+        arguments: &[Value],
+    ) -> Result<Value, ExecutionError> {
+        let mut context = self.library.new_inner_scope();
+        let mut named = |name: String, value: &Value| {
+            context.add_variable_from_value(name.clone(), value.clone());
+            IdedExpr { id: 0, expr: Expr::Ident(name) }
+        };
+        let target = this.map(|this| Box::new(named("@".to_owned(), this)));
+        let args = arguments.iter().enumerate().map(|(at, it)| named(format!("@{at}"), it));
+        let call = CallExpr { func_name: function.to_owned(), target, args: args.collect() };
+        context.resolve(&IdedExpr { id: 0, expr: Expr::Call(call) })
+    }
+}
+
+fn remembered<Made>(
+    memory: &RefCell<HashMap<String, Rc<Made>>>,
+    most: usize,
+    text: &str,
+    make: impl FnOnce() -> Result<Made, String>,
+) -> Result<Rc<Made>, String> {
+    if let Some(known) = memory.borrow().get(text) {
+        return Ok(Rc::clone(known));
+    }
+    let made = Rc::new(make()?);
+    let mut memory = memory.borrow_mut();
+    if memory.len() >= most {
+        memory.clear();
+    }
+    memory.insert(text.to_owned(), Rc::clone(&made));
+    Ok(made)
+}
+
+/// An error of the library in the words of Kubernetes' CEL.
+fn said(error: &ExecutionError) -> String {
+    match error {
+        ExecutionError::NoSuchOverload
+        | ExecutionError::UnsupportedBinaryOperator(..)
+        | ExecutionError::UnexpectedType { .. } => NO_OVERLOAD.to_owned(),
+        ExecutionError::DivisionByZero(_) => "division by zero".to_owned(),
+        ExecutionError::RemainderByZero(_) => "modulus by zero".to_owned(),
+        ExecutionError::Overflow(..) => "integer overflow".to_owned(),
+        other => short(&other.to_string()),
+    }
+}
+
+fn short(error: &str) -> String {
+    error.chars().take(ERROR_CHARACTERS_MAX).collect()
+}
+
+fn no_overload<T>() -> Result<T, String> {
+    Err(NO_OVERLOAD.to_owned())
+}

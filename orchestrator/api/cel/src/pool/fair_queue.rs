@@ -1,0 +1,143 @@
+//! Whose turn it is, so that an expression that never ends holds up nobody else.
+//!
+//! There are four places. The same expressions have at most two of them, and one for each namespace. Expressions that have
+//! ended a child for a namespace are suspects there for a while, and all suspects share one place. So a tenant whose objects
+//! make a rule run for ever waits behind themselves, and however many such rules there are, each takes a place of the
+//! others once.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+/// Each may be a child, with its memory and a processor.
+const PLACES: usize = 4;
+const SUSPECTED_FOR: Duration = Duration::from_secs(600);
+/// More suspects are not remembered, and at so many lines those in which nobody stands are forgotten.
+const REMEMBERED_MAX: usize = 1024;
+
+/// Some expressions, run for a namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct FlowKey {
+    expressions: u64,
+    namespace: u64,
+}
+
+impl FlowKey {
+    pub(super) fn of(expressions: impl Hash, namespace: &str) -> Self {
+        Self { expressions: hash(expressions), namespace: hash(namespace) }
+    }
+}
+
+fn hash(it: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    it.hash(&mut hasher);
+    hasher.finish()
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum QueueKey {
+    Party(FlowKey),
+    Suspects,
+    Expressions(u64),
+    All,
+}
+
+#[derive(Default, Clone)]
+pub(super) struct FairQueue(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    lines: HashMap<QueueKey, Weak<Semaphore>>,
+    /// And since when.
+    suspects: HashMap<FlowKey, Instant>,
+}
+
+/// A place, until it is dropped.
+pub(super) struct WorkerPermit {
+    turns: FairQueue,
+    party: FlowKey,
+    _permits: Vec<OwnedSemaphorePermit>,
+}
+
+impl FairQueue {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) async fn take(&self, party: FlowKey) -> WorkerPermit {
+        let mut permits = Vec::from_iter(self.stand_in(QueueKey::Party(party), 1).await);
+        let since = self.state().suspects.get(&party).copied();
+        // A suspect leaves both places of its expressions to other namespaces.
+        permits.extend(match since.filter(|since| since.elapsed() < SUSPECTED_FOR) {
+            Some(_) => self.stand_in(QueueKey::Suspects, 1).await,
+            None => self.stand_in(QueueKey::Expressions(party.expressions), 2).await,
+        });
+        permits.extend(self.stand_in(QueueKey::All, PLACES).await);
+        WorkerPermit { turns: self.clone(), party, _permits: permits }
+    }
+
+    /// Always some: nobody closes a line.
+    async fn stand_in(&self, line: QueueKey, places: usize) -> Option<OwnedSemaphorePermit> {
+        let semaphore = {
+            let lines = &mut self.state().lines;
+            if lines.len() >= REMEMBERED_MAX {
+                lines.retain(|_, it| it.strong_count() > 0);
+            }
+            let known = lines.get(&line).and_then(Weak::upgrade);
+            let semaphore = known.unwrap_or_else(|| Arc::new(Semaphore::new(places)));
+            lines.insert(line, Arc::downgrade(&semaphore));
+            semaphore
+        };
+        semaphore.acquire_owned().await.ok()
+    }
+}
+
+impl WorkerPermit {
+    /// Notes that it has ended a child, and says whether that is news.
+    pub(super) fn suspect(&self) -> bool {
+        let suspects = &mut self.turns.state().suspects;
+        suspects.retain(|_, since| since.elapsed() < SUSPECTED_FOR);
+        suspects.len() < REMEMBERED_MAX && suspects.insert(self.party, Instant::now()).is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    fn at_once(turns: &FairQueue, expressions: &str, namespace: &str) -> Option<WorkerPermit> {
+        turns.take(FlowKey::of(expressions, namespace)).now_or_never()
+    }
+
+    #[test]
+    fn the_same_expressions_have_one_place_for_a_namespace_and_two_of_the_four() {
+        let turns = FairQueue::default();
+        let wanted =
+            [("a", "1"), ("a", "1"), ("a", "2"), ("a", "3"), ("b", "1"), ("c", "1"), ("d", "1")];
+        let got = wanted.map(|(expressions, namespace)| at_once(&turns, expressions, namespace));
+        assert_eq!(
+            got.each_ref().map(Option::is_some),
+            [true, false, true, false, true, true, false]
+        );
+        drop(got);
+        assert!(at_once(&turns, "d", "1").is_some());
+    }
+
+    #[test]
+    fn all_suspects_share_one_place() {
+        let turns = FairQueue::default();
+        for expressions in ["a", "b"] {
+            let turn = at_once(&turns, expressions, "1").expect("a place");
+            assert_eq!([turn.suspect(), turn.suspect()], [true, false]);
+        }
+        let wanted = [("a", "1"), ("b", "1"), ("a", "2"), ("a", "3"), ("c", "1")];
+        let got = wanted.map(|(expressions, namespace)| at_once(&turns, expressions, namespace));
+        assert_eq!(got.each_ref().map(Option::is_some), [true, false, true, true, true]);
+    }
+}

@@ -1,0 +1,171 @@
+//! The `x-kubernetes-validations` of a schema, held against an object (KEP-2876, and KEP-4008 for ratcheting).
+//!
+//! A value has an old one if the way to it leads through objects, maps and lists of the type `map` only. A rule that names
+//! `oldSelf` runs only then, unless it says `optionalOldSelf`. Any other rule has nothing against a value that did not change.
+
+mod schema;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+
+use kube_cel::cel::Value;
+use kube_cel::cel::objects::{KeyRef, Map};
+use serde_json::Value as Json;
+
+use crate::interpreter::{Interpreter, Scope, values};
+use crate::wire::RuleViolation;
+
+pub(crate) use schema::Node;
+use schema::Rule;
+
+/// Nobody reads more, and an object can break a rule with each of its items.
+const OBJECTIONS_MAX: usize = 100;
+/// Kubernetes' limit for what a `messageExpression` gives.
+const MESSAGE_BYTES_MAX: usize = 5 << 10;
+
+pub(crate) fn judge(
+    language: &Interpreter,
+    schema: &Node,
+    object: &Json,
+    old: Option<&Json>,
+) -> Vec<RuleViolation> {
+    let mut scope = Scope::new(language, &[], None);
+    let new = schema.typed(object, &mut scope.unordered);
+    let old = old.map(|old| schema.typed(old, &mut scope.unordered));
+    let mut judge = RuleValidator { language, scope, objections: Vec::new() };
+    judge.visit(schema, "", Change { new: &new, old: old.as_ref(), around: None });
+    judge.objections
+}
+
+/// A value, and what was in its place.
+#[derive(Clone, Copy)]
+struct Change<'a> {
+    new: &'a Value,
+    old: Option<&'a Value>,
+    /// The nearest list around it whose items have no old ones, and what that was.
+    around: Option<(&'a Value, &'a Value)>,
+}
+
+struct RuleValidator<'a> {
+    language: &'a Interpreter,
+    scope: Scope<'a>,
+    objections: Vec<RuleViolation>,
+}
+
+impl RuleValidator<'_> {
+    fn visit(&mut self, node: &Node, path: &str, change: Change<'_>) {
+        if !node.has_rules || *change.new == Value::Null || self.objections.len() >= OBJECTIONS_MAX
+        {
+            return;
+        }
+        for rule in &node.rules {
+            let objection = self.hold(node, rule, path, change);
+            self.objections.extend(objection);
+        }
+        match (change.new, &node.items) {
+            (Value::Map(fields), _) => self.fields(node, path, fields, change),
+            (Value::List(items), Some(each)) if each.has_rules => {
+                let olds: HashMap<String, &Value> = match change.old {
+                    Some(Value::List(olds)) => {
+                        olds.iter().filter_map(|it| Some((node.identity(it)?, it))).collect()
+                    }
+                    _ => HashMap::new(),
+                };
+                let around = change.old.map(|old| (change.new, old)).or(change.around);
+                for (at, new) in items.iter().enumerate() {
+                    let old = node.identity(new).and_then(|it| olds.get(&it).copied());
+                    self.visit(each, &format!("{path}[{at}]"), Change { new, old, around });
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn fields(&mut self, node: &Node, path: &str, fields: &Map, change: Change<'_>) {
+        for (key, new) in values::entries(fields) {
+            let name = key.to_string();
+            let (below, path) = match (node.properties.get(&name), &node.additional) {
+                (Some(below), _) if below.has_rules => (below, child(path, &name)),
+                (None, Some(below)) => (&**below, format!("{path}[{name}]")),
+                _ => continue,
+            };
+            let old = match change.old {
+                Some(Value::Map(old)) => old.get(&KeyRef::String(&name)),
+                _ => None,
+            };
+            let old = old.filter(|old| **old != Value::Null);
+            self.visit(below, &path, Change { new, old, around: change.around });
+        }
+    }
+
+    fn hold(
+        &mut self,
+        node: &Node,
+        rule: &Rule,
+        path: &str,
+        change: Change<'_>,
+    ) -> Option<RuleViolation> {
+        let failure = |why: String| {
+            let message = format!("Invalid value: {:?}: {why}", node.kind);
+            Some(RuleViolation { reason: String::new(), field: field(path), message })
+        };
+        let is_transition = match self.language.program(&rule.rule) {
+            Ok(program) => program.is_transition,
+            Err(error) => return failure(format!("rule compile error: {error}")),
+        };
+        let old = match change.old.cloned() {
+            old if rule.optional_old_self => values::optional(old),
+            None if is_transition => return None,
+            old => old.unwrap_or(Value::Null),
+        };
+        self.scope.bind("self", change.new.clone());
+        self.scope.bind("oldSelf", old);
+        let name = if rule.message.is_empty() { &rule.rule } else { &rule.message }.trim();
+        match self.scope.run(&rule.rule) {
+            Ok(Value::Bool(true)) => None,
+            Ok(Value::Bool(false)) => {
+                let compared = change.old.map(|old| (change.new, old)).or(change.around);
+                let is_as_before = compared.is_some_and(|(new, old)| self.scope.equal(new, old));
+                (is_transition || !is_as_before)
+                    .then(|| self.objection(node, rule, path, change.new))
+            }
+            Ok(_) => failure(format!("cel expression must evaluate to a bool: {name}")),
+            Err(error) => failure(format!("{error} evaluating rule: {name}")),
+        }
+    }
+
+    fn objection(&mut self, node: &Node, rule: &Rule, path: &str, value: &Value) -> RuleViolation {
+        let computed = Some(&rule.message_expression).filter(|it| !it.is_empty());
+        let detail = match computed.map(|it| self.scope.run(it)) {
+            Some(Ok(Value::String(text))) if is_message(text.trim()) => text.trim().to_owned(),
+            _ if rule.message.is_empty() => format!("failed rule: {}", rule.rule.trim()),
+            _ => rule.message.trim().to_owned(),
+        };
+        let value = match value {
+            Value::Map(_) | Value::List(_) => String::new(),
+            other => format!(": {}", values::to_json(other).unwrap_or_default()),
+        };
+        let message = match rule.reason.as_str() {
+            "FieldValueRequired" => format!("Required value: {detail}"),
+            "FieldValueForbidden" => format!("Forbidden: {detail}"),
+            "FieldValueDuplicate" => format!("Duplicate value{value}"),
+            _ => format!("Invalid value{value}: {detail}"),
+        };
+        let field = field(&node.path_below(path, &rule.field_path));
+        RuleViolation { reason: rule.reason.clone(), field, message }
+    }
+}
+
+fn is_message(text: &str) -> bool {
+    !text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')
+}
+
+fn child(path: &str, name: &str) -> String {
+    if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
+}
+
+/// The object itself is named as Go prints it.
+fn field(path: &str) -> String {
+    if path.is_empty() { "<nil>" } else { path }.to_owned()
+}

@@ -1,0 +1,139 @@
+//! What rules need of a schema: where they are, and which type a value has.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use chrono::DateTime;
+use kube_cel::cel::Value;
+use kube_cel::cel::objects::KeyRef;
+use serde::Deserialize;
+use serde_json::Value as Json;
+
+use super::child;
+use crate::interpreter::values;
+
+/// A schema, or one within it.
+#[derive(Debug)]
+pub(crate) struct Node {
+    /// Its `type`.
+    pub(super) kind: String,
+    format: String,
+    pub(super) rules: Vec<Rule>,
+    /// Here or below.
+    pub(super) has_rules: bool,
+    pub(super) properties: HashMap<String, Node>,
+    pub(super) additional: Option<Box<Node>>,
+    pub(super) items: Option<Box<Node>>,
+    is_unordered: bool,
+    /// What tells the items of a list of the type `map` apart.
+    keys: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Rule {
+    pub(super) rule: String,
+    pub(super) message: String,
+    pub(super) message_expression: String,
+    pub(super) reason: String,
+    pub(super) field_path: String,
+    pub(super) optional_old_self: bool,
+}
+
+impl Node {
+    pub(crate) fn of(schema: &Json) -> Self {
+        let text = |name: &str| schema[name].as_str().unwrap_or_default().to_owned();
+        let below =
+            |name: &str| schema[name].is_object().then(|| Box::new(Self::of(&schema[name])));
+        let properties = schema["properties"].as_object().into_iter().flatten();
+        let properties: HashMap<_, _> =
+            properties.map(|(name, it)| (name.clone(), Self::of(it))).collect();
+        let (additional, items) = (below("additionalProperties"), below("items"));
+        // One that cannot be read is a rule without an expression, which nothing passes.
+        let rules = schema["x-kubernetes-validations"].as_array().into_iter().flatten();
+        let rules: Vec<_> = rules.map(|it| Rule::deserialize(it).unwrap_or_default()).collect();
+        let mut all = properties.values().chain(additional.as_deref()).chain(items.as_deref());
+        Self {
+            kind: text("type"),
+            format: text("format"),
+            has_rules: !rules.is_empty() || all.any(|it| it.has_rules),
+            rules,
+            properties,
+            additional,
+            items,
+            is_unordered: matches!(&*text("x-kubernetes-list-type"), "set" | "map"),
+            keys: Vec::deserialize(&schema["x-kubernetes-list-map-keys"]).unwrap_or_default(),
+        }
+    }
+
+    /// A value as rules see it. Notes where its lists without an order are.
+    pub(super) fn typed(&self, json: &Json, unordered: &mut HashSet<*const Vec<Value>>) -> Value {
+        let typed = match (json, &self.items) {
+            (Json::Object(fields), _) => {
+                let fields = fields.iter().filter_map(|(name, it)| {
+                    let value = match (self.properties.get(name), &self.additional) {
+                        // A property that is null is not there.
+                        (Some(_), _) if it.is_null() => return None,
+                        (Some(below), _) => below.typed(it, unordered),
+                        (None, Some(below)) => below.typed(it, unordered),
+                        (None, None) => values::from_json(it),
+                    };
+                    Some((name.as_str().into(), value))
+                });
+                Some(values::map(fields.collect()))
+            }
+            (Json::Array(items), Some(each)) => {
+                let items = Arc::new(items.iter().map(|it| each.typed(it, unordered)).collect());
+                if self.is_unordered {
+                    unordered.insert(Arc::as_ptr(&items));
+                }
+                Some(Value::List(items))
+            }
+            (Json::Number(number), _) if self.kind == "number" => number.as_f64().map(Value::Float),
+            (Json::Number(number), _) if self.kind == "integer" && number.is_f64() => {
+                number.as_f64().and_then(|it| it.to_string().parse().ok()).map(Value::Int)
+            }
+            (Json::String(text), _) => self.formatted(text),
+            _ => None,
+        };
+        typed.unwrap_or_else(|| values::from_json(json))
+    }
+
+    fn formatted(&self, text: &str) -> Option<Value> {
+        let time = |text: &str| DateTime::parse_from_rfc3339(text).ok().map(Value::Timestamp);
+        match self.format.as_str() {
+            "date-time" => time(text),
+            "date" => time(&format!("{text}T00:00:00Z")),
+            "duration" => values::duration(text, true).map(Value::Duration),
+            "byte" => STANDARD.decode(text).ok().map(|bytes| Value::Bytes(Arc::new(bytes))),
+            _ => None,
+        }
+    }
+
+    /// What an item of this list has in common with its old self, and with no other; `None` if the list has no keys.
+    pub(super) fn identity(&self, item: &Value) -> Option<String> {
+        let Value::Map(fields) = item else { return None };
+        let key = |name: &String| format!("{:?},", fields.get(&KeyRef::String(name)));
+        (!self.keys.is_empty()).then(|| self.keys.iter().map(key).collect())
+    }
+
+    /// Where a rule's `fieldPath` (`.a['b.c']`) leads from `path`.
+    pub(super) fn path_below(&self, path: &str, mut rest: &str) -> String {
+        let (mut path, mut node) = (path.to_owned(), Some(self));
+        loop {
+            let step = match rest.strip_prefix("['") {
+                Some(quoted) => quoted.split_once("']"),
+                None => rest
+                    .strip_prefix('.')
+                    .map(|it| it.split_at(it.find(['.', '[']).unwrap_or(it.len()))),
+            };
+            let Some((name, behind)) = step else { return path };
+            let each = node.and_then(|it| it.additional.as_deref());
+            path = if each.is_some() { format!("{path}[{name}]") } else { child(&path, name) };
+            node = each.or_else(|| node?.properties.get(name));
+            rest = behind;
+        }
+    }
+}

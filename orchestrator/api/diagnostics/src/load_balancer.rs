@@ -1,0 +1,74 @@
+//! Load balancers that nobody reaches from outside: they have no address, or no node announces it.
+
+use podium_types::kind::resources;
+use podium_types::kinds::podium::address_pool::{CLASS, GIVEN};
+use podium_types::object::{self, list_at};
+use serde_json::Value;
+
+use crate::Reason;
+use crate::namespace::NamespaceView;
+use crate::summary::text;
+use crate::trouble::{Finding, Trouble, quote};
+
+/// A pool takes a moment, a cloud minutes.
+const ADDRESS_COMES_WITHIN_SECONDS: i64 = 5;
+
+/// What keeps those outside from a Service, if it is a LoadBalancer and anything does.
+pub(crate) fn of(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
+    if service["spec"]["type"] != "LoadBalancer" {
+        return None;
+    }
+    let about = place.about("Service", object::name(service));
+    match no_address(place, service) {
+        Some(finding) => Some(finding.told(&about, &format!("{about} waits for an address"))),
+        None => Some(unannounced(place, service)?.told(&about, &format!("{about} is not reached"))),
+    }
+}
+
+fn ingress(service: &Value) -> &[Value] {
+    list_at(service, &["status", "loadBalancer", "ingress"])
+}
+
+fn no_address(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
+    let conditions = list_at(service, &["status", "conditions"]);
+    if let Some(lack) = conditions.iter().find(|it| it["type"] == GIVEN) {
+        let next =
+            "Ask for another, or have a pool made larger: `kubectl get addresspools,announcements`";
+        return Some(Finding::new(Reason::NoAddress, quote(text(lack, &["message"])), next));
+    }
+    if !ingress(service).is_empty() {
+        return None;
+    }
+    let (because, next) = match service["spec"]["loadBalancerClass"].as_str() {
+        Some(class) if class != CLASS => (
+            format!("no controller of its class {} has given it one", quote(class)),
+            "See whether that controller runs",
+        ),
+        _ => (
+            "no AddressPool is for it, and no cloud has given it one".to_owned(),
+            "Have an AddressPool made that selects it; until then it has its node ports",
+        ),
+    };
+    let made = object::creation_timestamp(service);
+    let severity = place.inquiry.patient(ADDRESS_COMES_WITHIN_SECONDS, made);
+    Some(Finding::new(Reason::NoAddress, because, next).with(severity).since(made))
+}
+
+fn unannounced(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
+    let given = |entry| place.inquiry.get(resources::ANNOUNCEMENTS, "", text(entry, &["ip"]));
+    let given = ingress(service).iter().filter_map(given).find(|given| {
+        given["spec"]["service"]["uid"] == object::uid(service)
+            && list_at(given, &["spec", "nodes"]).is_empty()
+    })?;
+    let (lacks, next) = match text(&given, &["spec", "announce"]) {
+        "BGP" => ("a session with a router", "See the sessions: `kubectl get bgppeers -o yaml`"),
+        _ => ("a link in its network", "Take the pool's addresses from a network of the machines"),
+    };
+    let is_local = service["spec"]["externalTrafficPolicy"] == "Local";
+    let and = if is_local { " and one of the Service's pods" } else { "" };
+    let address = object::name(&given);
+    let because = format!("no node that may announce {address} has {lacks}{and}");
+    let made = object::creation_timestamp(&given);
+    let severity = place.inquiry.patient(ADDRESS_COMES_WITHIN_SECONDS, made);
+    Some(Finding::new(Reason::NotAnnounced, because, next).with(severity))
+}

@@ -1,0 +1,364 @@
+//! Pods without a node. The scheduler says of each node what was first in the way; the cause is what stopped those that came closest.
+
+use std::collections::BTreeMap;
+
+use podium_types::kind::resources;
+use podium_types::kinds::apps::daemon_set::STARTING;
+use podium_types::object::{self, list_at};
+use podium_types::{LabelSelector, ObjectKey};
+use serde_json::Value;
+
+use super::Pod;
+use crate::Reason;
+use crate::summary::{ObjectSummary, changed, condition, mentions, text};
+use crate::trouble::{Finding, between, quote, word};
+
+/// A scheduler that runs has said something by then.
+const ANSWERS_WITHIN_SECONDS: i64 = 10;
+const CORDONED: &str = "node.kubernetes.io/unschedulable";
+const NOT_READY: &str = "node.kubernetes.io/not-ready";
+pub(super) const OTHER_PORT: &str =
+    "Choose another hostPort, or use a Service in its place, or end the pod that has the port";
+
+/// What pods choose a node by.
+pub(crate) struct NodeLabelsAndTaints {
+    name: String,
+    labels: BTreeMap<String, String>,
+    /// Their keys.
+    taints: Vec<String>,
+}
+
+pub(super) fn examine(pod: Pod<'_, '_>) -> Finding {
+    let (scheduled, spec) = (condition(pod.object, "PodScheduled"), &pod.object["spec"]);
+    let message = text(scheduled, &["message"]);
+    let gates: Vec<&str> =
+        list_at(spec, &["schedulingGates"]).iter().map(|it| text(it, &["name"])).collect();
+    if !gates.is_empty() {
+        let because = format!("the scheduling gate {} is closed", quote(&gates.join(" and ")));
+        let next = "Wait for whoever has set the gate, or take it out of spec.schedulingGates";
+        return Finding {
+            next: next.to_owned(),
+            ..Finding::waiting(Reason::NotScheduled, because)
+        };
+    }
+    if message.is_empty() {
+        if pod
+            .place
+            .inquiry
+            .is_within(ANSWERS_WITHIN_SECONDS, object::creation_timestamp(pod.object))
+        {
+            return Finding::waiting(Reason::Starting, "the scheduler is about to choose one");
+        }
+        let because =
+            format!("no scheduler named {} has answered", quote(text(spec, &["schedulerName"])));
+        return Finding::new(
+            Reason::NotScheduled,
+            because,
+            "Start that scheduler, or leave schedulerName out",
+        );
+    }
+    let asked: Vec<_> =
+        pod.containers().map(|it| (it["resources"].to_string(), it["ports"].to_string())).collect();
+    let key = format!("{message} {} {} {asked:?}", spec["nodeSelector"], spec["affinity"]);
+    let mut known = pod.place.placements.borrow_mut();
+    known.entry(key).or_insert_with(|| refused(pod, message)).clone().since(changed(scheduled))
+}
+
+fn refused(pod: Pod<'_, '_>, message: &str) -> Finding {
+    let Some((_, list)) = message.split_once(" nodes are available: ") else {
+        return match message {
+            _ if message.starts_with("Waiting for other pods") => {
+                Finding::waiting(Reason::NoRoom, quote(message))
+            }
+            _ if message.starts_with("Waiting for its volumes") => {
+                Finding::waiting(Reason::Starting, quote(message))
+            }
+            _ if message.starts_with("no nodes") => {
+                Finding::new(Reason::NoRoom, "there are no nodes", "Add a machine")
+            }
+            _ => Finding::new(
+                Reason::NotScheduled,
+                quote(message),
+                "Look at the scheduler, and at its extenders",
+            ),
+        };
+    };
+    let parts = list.trim_end_matches('.').split(", ");
+    let parts: Vec<&str> = parts.map(|it| it.split_once(' ').map_or(it, |it| it.1)).collect();
+    let mut finding =
+        closest(pod, &parts).or_else(|| by_volumes(&parts)).unwrap_or_else(|| closed(pod, &parts));
+    if parts.len() > 1 || finding.reason == Reason::NotScheduled {
+        finding.because += &format!(" ({})", quote(list));
+    }
+    finding
+}
+
+/// What is in the way on nodes that are open to the pod.
+fn closest(pod: Pod<'_, '_>, parts: &[&str]) -> Option<Finding> {
+    let has = |words: &str| parts.iter().any(|it| it.contains(words));
+    let more = "add a machine";
+    if has("free ports") {
+        return Some(Finding::new(
+            Reason::PortTaken,
+            port_taken(pod, "on every node that would do"),
+            OTHER_PORT,
+        ));
+    }
+    if let Some(resource) = parts.iter().find_map(|it| it.strip_prefix("Insufficient ")) {
+        let asked =
+            pod.containers().filter_map(|it| it["resources"]["requests"][resource].as_str());
+        let asked = asked.collect::<Vec<_>>().join(" + ");
+        let amount = if asked.is_empty() { "enough".to_owned() } else { format!("{asked} of") };
+        let next = format!("Lower resources.requests.{resource}, end other pods, or {more}");
+        return Some(Finding::new(
+            Reason::NoRoom,
+            format!("no node has {amount} {resource} left"),
+            next,
+        ));
+    }
+    if has("Too many pods") {
+        let next = format!("End other pods, or {more}");
+        return Some(Finding::new(Reason::NoRoom, "the nodes have as many pods as they may", next));
+    }
+    let rules = [
+        ("spread constraints", "topologySpreadConstraints"),
+        ("anti-affinity", "podAntiAffinity"),
+        ("pod affinity", "podAffinity"),
+    ];
+    let (_, rule) = rules.into_iter().find(|(words, _)| has(words))?;
+    let next = format!("Loosen the {rule}, run fewer replicas, or {more}");
+    Some(Finding::new(
+        Reason::NoNodeMatches,
+        format!("no node is left by the rules of {rule}"),
+        next,
+    ))
+}
+
+/// What its volumes have against nodes that are open to the pod.
+fn by_volumes(parts: &[&str]) -> Option<Finding> {
+    let elsewhere = "Bring that node back, or open it for the pod; to begin anew without the bytes, delete claim and pod";
+    let causes = [
+        (
+            "enough free storage",
+            Reason::NoRoom,
+            "no node has room for its volume",
+            "Ask for a smaller claim, delete others, or add a disk",
+        ),
+        (
+            "max volume count",
+            Reason::NoRoom,
+            "the nodes have as many volumes as their driver allows",
+            "End other pods, or add a machine",
+        ),
+        (
+            "available persistent volumes",
+            Reason::NoVolumeMatches,
+            "no node reaches a free volume that will do",
+            "Make a PersistentVolume of the claim's class",
+        ),
+        (
+            "ReadWriteOncePod",
+            Reason::VolumeBusy,
+            "another pod has its ReadWriteOncePod claim",
+            "End that pod, or run one replica",
+        ),
+        (
+            "ReadWriteOnce volume",
+            Reason::VolumeBusy,
+            "another node has its ReadWriteOnce volume",
+            super::RELEASE,
+        ),
+        (
+            "allowedTopologies",
+            Reason::NoNodeMatches,
+            "no node is where the class of its claim allows",
+            "Label a node so, or use another class",
+        ),
+        (
+            "CSI driver",
+            Reason::NoNodeMatches,
+            "no node has the driver of its volume",
+            "See that the driver's DaemonSet runs",
+        ),
+        (
+            "volume node affinity",
+            Reason::NoNodeMatches,
+            "its volume is on a node that does not take it",
+            elsewhere,
+        ),
+        (
+            "is being made for",
+            Reason::NoNodeMatches,
+            "its volume is being made on a node that does not take it",
+            elsewhere,
+        ),
+    ];
+    let (_, reason, because, next) =
+        causes.into_iter().find(|it| parts.iter().any(|part| part.contains(it.0)))?;
+    Some(Finding::new(reason, because, next))
+}
+
+/// No node is open to the pod. Taints are looked at before selectors, so the message also has those of nodes that the pod does not want.
+fn closed(pod: Pod<'_, '_>, parts: &[&str]) -> Finding {
+    let wanted = wanted(pod);
+    let taints = parts.iter().filter_map(|part| match *part {
+        "node(s) were unschedulable" => Some((CORDONED, "")),
+        "node(s) were not ready" => Some((NOT_READY, "")),
+        _ => between(part, "untolerated taint {", "}")?.split_once(": "),
+    });
+    let found = taints.filter_map(|(key, value)| {
+        let node = match &wanted {
+            Some(wanted) => Some(wanted.iter().find(|it| it.taints.iter().any(|it| it == key))?),
+            None => None,
+        };
+        let node = node.filter(|_| pod.place.inquiry.look.sees_all).map(|it| &*it.name);
+        Some(tainted(key, value, node))
+    });
+    let is_selective = wanted.as_ref().is_some_and(Vec::is_empty)
+        || parts.iter().any(|it| it.contains("node affinity/selector"));
+    let spec = &pod.object["spec"];
+    found.min_by_key(Finding::rank).unwrap_or_else(|| {
+        if !is_selective {
+            return Finding::new(
+                Reason::NotScheduled,
+                "no node takes such a pod",
+                "Look at the nodes, and at the scheduler's extenders",
+            );
+        }
+        let because = match (&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"]) {
+            (labels @ Value::Object(_), Value::Null) => {
+                format!(
+                    "no node has the labels {}",
+                    quote(&LabelSelector::from_map(labels).to_string())
+                )
+            }
+            _ => "no node is as nodeSelector and nodeAffinity ask".to_owned(),
+        };
+        Finding::new(
+            Reason::NoNodeMatches,
+            because,
+            "Correct what the pod asks for, or label a node: `kubectl label node NODE KEY=VALUE`",
+        )
+    })
+}
+
+/// `node` has the taint, if that is known and may be told.
+fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
+    let name = node.unwrap_or("NODE");
+    let those = "the nodes that would do";
+    let state = |reason, how: &str| {
+        let next = node.map_or_else(
+            || "Tell an administrator of the cluster".to_owned(),
+            |it| format!("`podium why node/{it}` says more"),
+        );
+        Finding::new(reason, format!("{those} {how}"), next)
+    };
+    match key {
+        "node.kubernetes.io/unreachable" => state(Reason::NodeDown, "are silent"),
+        NOT_READY => state(Reason::NodeNotReady, "cannot run pods"),
+        "node.kubernetes.io/disk-pressure" => state(Reason::DiskFull, "have full disks"),
+        "node.kubernetes.io/memory-pressure" => state(Reason::NodePressure, "are short of memory"),
+        "node.kubernetes.io/pid-pressure" => state(Reason::NodePressure, "are short of processes"),
+        CORDONED => Finding::new(
+            Reason::Cordoned,
+            format!("{those} are cordoned"),
+            format!("Open one again: `kubectl uncordon {name}`"),
+        ),
+        STARTING => {
+            Finding::waiting(Reason::Starting, format!("{those} start their daemons first"))
+        }
+        _ => {
+            let (key, equals) = (word(key), if value.is_empty() { "" } else { "=" });
+            Finding::new(
+                Reason::Tainted,
+                format!(
+                    "{those} have the taint {key}{equals}{}, which is not tolerated",
+                    word(value)
+                ),
+                format!(
+                    "Give the pod a toleration for {key}, or take the taint away: `kubectl taint node {name} {key}-`"
+                ),
+            )
+        }
+    }
+}
+
+/// The nodes that a pod's selector and affinity allow, if they may be searched for.
+fn wanted<'a>(pod: Pod<'_, 'a>) -> Option<Vec<&'a NodeLabelsAndTaints>> {
+    let inquiry = Some(pod.place.inquiry).filter(|it| it.may_search())?;
+    let nodes = inquiry
+        .nodes
+        .get_or_init(|| inquiry.glances(&resources::NODES, None).map(|it| marks(&it)).collect());
+    let spec = &pod.object["spec"];
+    let selector =
+        spec.get("nodeSelector").map_or_else(LabelSelector::everything, LabelSelector::from_map);
+    let required =
+        &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    // Comparisons of numbers are no selectors of labels: such a term is taken to allow all.
+    let term = |term| {
+        (
+            LabelSelector::from_object(term).unwrap_or_else(|_| LabelSelector::everything()),
+            list_at(term, &["matchFields"]),
+        )
+    };
+    let terms: Vec<_> = list_at(required, &["nodeSelectorTerms"]).iter().map(term).collect();
+    let is_wanted = |node: &&NodeLabelsAndTaints| {
+        let fits = |selector: &LabelSelector| {
+            selector.matches_labels(|key| node.labels.get(key).map(String::as_str))
+        };
+        let names = |field: &Value| {
+            list_at(field, &["values"]).iter().any(|it| *it == *node.name)
+                == (field["operator"] == "In")
+        };
+        fits(&selector)
+            && (terms.is_empty()
+                || terms.iter().any(|(labels, fields)| fits(labels) && fields.iter().all(names)))
+    };
+    Some(nodes.iter().filter(is_wanted).collect())
+}
+
+fn marks(node: &ObjectSummary<'_>) -> NodeLabelsAndTaints {
+    let labels =
+        node.metadata.labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+    let mut taints: Vec<String> = node.spec.taints.iter().map(|it| it.key.to_owned()).collect();
+    // The scheduler does not wait for these to be written.
+    taints.extend(node.spec.unschedulable.then(|| CORDONED.to_owned()));
+    taints.extend((!node.is("Ready")).then(|| NOT_READY.to_owned()));
+    NodeLabelsAndTaints { name: node.name().to_owned(), labels: labels.collect(), taints }
+}
+
+/// That a port of the pod is taken `somewhere`, and by whom if the asker may know.
+pub(super) fn port_taken(pod: Pod<'_, '_>, somewhere: &str) -> String {
+    let message = text(pod.object, &["status", "message"]);
+    if message.contains("the machine's own") {
+        return quote(message.rsplit(": ").next().unwrap_or(message));
+    }
+    let ports = host_ports(pod.object);
+    match holder(pod, &ports) {
+        Some((port, holder)) => format!("hostPort {port} is taken {somewhere}, by pod {holder}"),
+        None => {
+            let ports: Vec<String> = ports.iter().map(i64::to_string).collect();
+            format!("hostPort {} is taken {somewhere}", quote(&ports.join(" or ")))
+        }
+    }
+}
+
+fn host_ports(pod: &Value) -> Vec<i64> {
+    let ports = super::containers(pod).flat_map(|it| list_at(it, &["ports"]));
+    ports.filter_map(|it| it["hostPort"].as_i64()).filter(|port| *port > 0).collect()
+}
+
+fn holder(pod: Pod<'_, '_>, ports: &[i64]) -> Option<(i64, String)> {
+    let inquiry = Some(pod.place.inquiry).filter(|it| it.may_search())?;
+    let namespace = (!inquiry.look.sees_all).then_some(pod.place.name);
+    let stored =
+        inquiry.look.state.under(&ObjectKey::prefix(&resources::PODS, namespace), usize::MAX);
+    let others =
+        stored.into_iter().filter(|it| mentions(it, "\"hostPort\"")).filter_map(ObjectSummary::at);
+    let is_there =
+        |node: &str| !node.is_empty() && (pod.node_name().is_empty() || node == pod.node_name());
+    others.filter(|it| it.is_active() && is_there(it.spec.node_name)).find_map(|other| {
+        let port = host_ports(&other.whole()).into_iter().find(|port| ports.contains(port))?;
+        Some((port, format!("{}/{}", other.metadata.namespace, other.name())))
+    })
+}

@@ -1,0 +1,312 @@
+//! From a port of the Service to its endpoints: which are chosen, which of those the policies allow, and how their nodes are.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use podium_network_policy::{ConnectionEnd, PolicyDecision, Protocol, Verdict, judge};
+use podium_types::backends::{self, Backend, NodeTopology, SelectionReason, ZONE_LABEL};
+use podium_types::k8s::api::core::v1::ServicePort;
+use podium_types::k8s::api::discovery::v1::EndpointSlice;
+use podium_types::kinds::core::node::BEHIND_NAT;
+use podium_types::namespace::DEFAULT;
+use podium_types::object;
+use serde_json::Value;
+
+use super::Outcome::{Ends, Partly, Unknown};
+use super::{PathTrace, Stage, addresses, has_ended, listed};
+use crate::summary::{condition, holds, text};
+
+/// Where each node has the API for its pods.
+const API_PORT: u16 = 6443;
+
+/// An endpoint that gets connections.
+struct Server<'a> {
+    at: SocketAddr,
+    /// Empty if it is on none.
+    node: String,
+    pod: Option<&'a Value>,
+}
+
+impl Server<'_> {
+    fn name(&self) -> String {
+        self.pod.map_or_else(
+            || self.at.to_string(),
+            |pod| format!("pod/{} at {}", object::name(pod), self.at),
+        )
+    }
+}
+
+impl<'a> PathTrace<'a> {
+    pub(super) fn endpoints(&mut self, port: &ServicePort, from: IpAddr) {
+        let service = &self.facts.service;
+        let is_api = (object::namespace(service), object::name(service)) == (DEFAULT, "kubernetes");
+        let mut servers = if is_api { self.own_api(from) } else { self.chosen(port, from) };
+        let Some(protocol) = Protocol::named(port.protocol.as_deref().unwrap_or("TCP")) else {
+            return;
+        };
+        for stage in [Stage::Egress, Stage::Ingress] {
+            if !servers.is_empty() {
+                servers = self.allowed(stage, servers, (from, protocol));
+            }
+        }
+        if !servers.is_empty() {
+            self.nodes(&servers);
+        }
+    }
+
+    fn own_api(&mut self, from: IpAddr) -> Vec<Server<'a>> {
+        self.passes(
+            Stage::Endpoints,
+            format!("{} answers itself, at its own address among the pods", self.home()),
+        );
+        let Some(address) = self.home_address(from.is_ipv6()) else {
+            self.say(
+                Stage::Egress,
+                Unknown,
+                "you may not read nodes, so that address is not known".to_owned(),
+                String::new(),
+            );
+            return Vec::new();
+        };
+        vec![Server {
+            at: SocketAddr::new(address, API_PORT),
+            node: self.home().to_owned(),
+            pod: None,
+        }]
+    }
+
+    fn chosen(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
+        let (service, home) = (&self.facts.service, self.home());
+        let slices: Vec<EndpointSlice> =
+            self.facts.slices.iter().filter_map(|it| object::from_value(it).ok()).collect();
+        let all = backends::behind(slices.iter(), port, from.is_ipv6());
+        let is_headless = service["spec"]["clusterIP"] == "None";
+        let policy = service["spec"]["internalTrafficPolicy"].as_str().filter(|_| !is_headless);
+        let zone = self.node(home).and_then(|node| object::label(node, ZONE_LABEL));
+        let (chosen, choice) = if is_headless {
+            (all.iter().copied().filter(Backend::is_ready).collect(), SelectionReason::Ready)
+        } else {
+            backends::chosen(&all, policy, NodeTopology { node: home, zone })
+        };
+        let servers: Vec<Server<'a>> = chosen.iter().map(|backend| self.server(backend)).collect();
+        let ready = all.iter().filter(|it| it.is_ready()).count();
+        if servers.is_empty() && ready > 0 {
+            let said = format!(
+                "none of its {ready} ready endpoints is on {home}, and its internalTrafficPolicy is Local"
+            );
+            self.say(
+                Stage::Endpoints,
+                Ends,
+                said,
+                format!("Run one of its pods on {home}, or set the policy to Cluster"),
+            );
+        } else if servers.is_empty() {
+            let said = if all.is_empty() {
+                "it has no endpoint".to_owned()
+            } else {
+                format!("none of its {} endpoints is ready", all.len())
+            };
+            let next = format!(
+                "Ask `podium why service/{} -n {}`",
+                object::name(service),
+                object::namespace(service)
+            );
+            self.say(Stage::Endpoints, Ends, said, next);
+        } else {
+            let why = match choice {
+                SelectionReason::Ending => "they are ending, but no other is ready".to_owned(),
+                _ if policy == Some("Local") => {
+                    format!("ready on {home}, as its internalTrafficPolicy is Local")
+                }
+                SelectionReason::Ready => "ready".to_owned(),
+                SelectionReason::SameNode => format!("ready, and preferred on {home}"),
+                SelectionReason::SameZone => {
+                    format!("ready, and preferred in the zone {}", zone.unwrap_or_default())
+                }
+            };
+            self.passes(
+                Stage::Endpoints,
+                format!("{} of {} ({why}): {}", servers.len(), all.len(), names(&servers)),
+            );
+        }
+        servers
+    }
+
+    fn server(&self, backend: &Backend<'_>) -> Server<'a> {
+        let named = backend.endpoint.target_ref.as_ref().and_then(|it| it.name.as_deref());
+        let is_it = |pod: &&Value| {
+            !has_ended(pod)
+                && named.is_none_or(|name| object::name(pod) == name)
+                && addresses(pod).any(|it| it == backend.address)
+        };
+        let node = backend.endpoint.node_name.clone().unwrap_or_default();
+        Server {
+            at: SocketAddr::new(backend.address, backend.port),
+            node,
+            pod: self.facts.pods.iter().find(is_it),
+        }
+    }
+
+    fn verdict(&self, server: &Server<'_>, (from, protocol): (IpAddr, Protocol)) -> Verdict {
+        let party = |pod: &Value, address| {
+            ConnectionEnd::pod(pod, &self.namespace(object::namespace(pod)), address)
+        };
+        let is_node = self.facts.pod["spec"]["hostNetwork"] == true;
+        if is_node && server.node == self.home() {
+            return Verdict { egress: PolicyDecision::Open, ingress: PolicyDecision::Open };
+        }
+        let from = self.home_address(from.is_ipv6()).filter(|_| is_node).unwrap_or(from);
+        let to = server.pod.map_or_else(
+            || ConnectionEnd::address(server.at.ip()),
+            |pod| party(pod, server.at.ip()),
+        );
+        judge(&self.policies, &party(&self.facts.pod, from), &to, protocol, server.at.port())
+    }
+
+    /// Those that the policies of one end let pass.
+    fn allowed(
+        &mut self,
+        stage: Stage,
+        servers: Vec<Server<'a>>,
+        from: (IpAddr, Protocol),
+    ) -> Vec<Server<'a>> {
+        if self.facts.policies.is_none() {
+            self.say(
+                stage,
+                Unknown,
+                "you may not read the NetworkPolicies of both namespaces".to_owned(),
+                String::new(),
+            );
+            return servers;
+        }
+        let (mut passing, mut denied, mut allowing, mut isolating) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for server in servers {
+            let verdict = self.verdict(&server, from);
+            match if stage == Stage::Egress { verdict.egress } else { verdict.ingress } {
+                PolicyDecision::Open => passing.push(server),
+                PolicyDecision::Allowed(policy) => {
+                    allowing.push(policy);
+                    passing.push(server);
+                }
+                PolicyDecision::Denied(policies) => {
+                    isolating.extend(policies);
+                    denied.push(server);
+                }
+            }
+        }
+        for policies in [&mut allowing, &mut isolating] {
+            policies.sort();
+            policies.dedup();
+        }
+        if !denied.is_empty() {
+            let (said, next) = self.denial(stage, &isolating, &denied);
+            self.say(stage, if passing.is_empty() { Ends } else { Partly }, said, next);
+        } else if allowing.is_empty() {
+            self.passes(stage, "no policy is in the way".to_owned());
+        } else {
+            self.passes(stage, format!("networkpolicy {} allows it", listed(&allowing)));
+        }
+        passing
+    }
+
+    fn denial(&self, stage: Stage, policies: &[String], denied: &[Server<'_>]) -> (String, String) {
+        let (pod, port) =
+            (object::name(&self.facts.pod), denied.first().map_or(0, |it| it.at.port()));
+        let (owner, rule) = if stage == Stage::Egress {
+            (&self.facts.pod, "egress to the Service's pods".to_owned())
+        } else {
+            (&self.facts.service, format!("ingress from pod/{pod}"))
+        };
+        let namespace = object::namespace(owner);
+        (
+            format!(
+                "networkpolicy {} of {namespace} drops what goes to {}",
+                listed(policies),
+                names(denied)
+            ),
+            format!(
+                "Add a rule in {namespace} for {rule}, at port {port}: it is the endpoint's port that counts, not the Service's"
+            ),
+        )
+    }
+
+    fn nodes(&mut self, servers: &[Server<'_>]) {
+        let home = self.home();
+        let mut by_node: BTreeMap<&str, usize> = BTreeMap::new();
+        for server in servers {
+            *by_node.entry(&server.node).or_default() += 1;
+        }
+        if by_node.remove("").is_some() {
+            self.passes(
+                Stage::Node,
+                format!("endpoints that are on no node are reached by the routes of {home}"),
+            );
+        }
+        if by_node.remove(home).is_some() {
+            self.passes(
+                Stage::Node,
+                format!("what goes to endpoints on {home} stays on that machine"),
+            );
+        }
+        if by_node.is_empty() {
+            return;
+        }
+        if self.facts.nodes.is_none() {
+            self.say(Stage::Node, Unknown, "you may not read nodes".to_owned(), String::new());
+            return;
+        }
+        let away = by_node.values().sum::<usize>();
+        let mut well = Vec::new();
+        for (node, behind) in [(home, away)].into_iter().chain(by_node) {
+            let Some((is_cut_off, said)) = self.fault(node) else {
+                well.extend((node != home).then_some(node));
+                continue;
+            };
+            let outcome = if is_cut_off && behind == servers.len() { Ends } else { Partly };
+            self.say(Stage::Node, outcome, said, format!("Ask `podium why node/{node}`"));
+        }
+        let is_hidden = |name: &str| {
+            self.node(name).is_some_and(|it| object::label(it, BEHIND_NAT) == Some("true"))
+        };
+        let (hidden, well): (Vec<&str>, Vec<&str>) =
+            well.into_iter().partition(|node| is_hidden(home) && is_hidden(node));
+        if !hidden.is_empty() {
+            let said = format!(
+                "{home} and {} are behind NAT, and reach each other only if it is the same one",
+                listed(&hidden)
+            );
+            self.say(Stage::Node, Unknown, said, String::new());
+        }
+        if !well.is_empty() {
+            self.passes(
+                Stage::Node,
+                format!("the tunnel or route from {home} leads to {}: ready", listed(&well)),
+            );
+        }
+    }
+
+    /// What is wrong with the way through a node, and whether nothing passes there.
+    fn fault(&self, name: &str) -> Option<(bool, String)> {
+        let Some(node) = self.node(name) else {
+            return Some((true, format!("there is no node {name}")));
+        };
+        let told = |condition: &Value| text(condition, &["message"]).to_owned();
+        let ready = condition(node, "Ready");
+        if ready["status"] == "Unknown" {
+            return Some((true, format!("{name} is not heard: {}", told(ready))));
+        }
+        if let Some(it) = holds(node, "NetworkUnavailable") {
+            return Some((true, format!("{name} has no network for pods: {}", told(it))));
+        }
+        if let Some(it) = holds(node, "MTUTooLarge") {
+            return Some((false, format!("large packets of {name} may be lost: {}", told(it))));
+        }
+        (ready["status"] != "True")
+            .then(|| (false, format!("{name} is not ready: {}", told(ready))))
+    }
+}
+
+fn names(servers: &[Server<'_>]) -> String {
+    listed(&servers.iter().map(Server::name).collect::<Vec<_>>())
+}

@@ -1,0 +1,145 @@
+//! From the pod to the Service's address and port.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use podium_network_policy::{ConnectionEnd, Identity, PolicyDecision, Protocol, judge};
+use podium_types::k8s::api::core::v1::ServicePort;
+use podium_types::namespace::SYSTEM;
+use podium_types::object::{self, list_at};
+
+use super::Outcome::{Ends, Unknown};
+use super::{PathTrace, Stage, addresses, has_ended, listed};
+use crate::summary::text;
+
+/// As kubectl shows it.
+fn shown(port: &ServicePort) -> String {
+    format!("{}/{}", port.port, port.protocol.as_deref().unwrap_or("TCP"))
+}
+
+impl PathTrace<'_> {
+    /// Whether it has a network.
+    pub(super) fn pod(&mut self) -> bool {
+        let pod = &self.facts.pod;
+        let (name, namespace) = (object::name(pod), object::namespace(pod));
+        let own: Vec<String> = addresses(pod).map(|it| it.to_string()).collect();
+        if own.is_empty() || has_ended(pod) {
+            let said = format!(
+                "pod/{name} {}",
+                if has_ended(pod) { "has ended" } else { "has no address yet" }
+            );
+            self.say(Stage::Pod, Ends, said, format!("Ask `podium why pod/{name} -n {namespace}`"));
+            return false;
+        }
+        self.passes(Stage::Pod, format!("pod/{name} is {} on {}", own.join(" and "), self.home()));
+        true
+    }
+
+    /// Whether the way goes on inside the cluster.
+    pub(super) fn name(&mut self) -> bool {
+        let (pod, service) = (&self.facts.pod, &self.facts.service);
+        let name =
+            format!("{}.{}.svc.cluster.local", object::name(service), object::namespace(service));
+        let is_alias = service["spec"]["type"] == "ExternalName";
+        let policy = text(pod, &["spec", "dnsPolicy"]);
+        if policy == "None" {
+            let said =
+                format!("whether {name} is found is up to the name servers of the pod's dnsConfig");
+            self.say(Stage::Name, Unknown, said, String::new());
+        } else if policy == "Default"
+            || (pod["spec"]["hostNetwork"] == true && policy != "ClusterFirstWithHostNet")
+        {
+            let said = format!(
+                "{name} is not found: with dnsPolicy {policy} this pod asks its machine's name servers"
+            );
+            self.say(
+                Stage::Name,
+                Ends,
+                said,
+                "Give the pod `dnsPolicy: ClusterFirstWithHostNet`".to_owned(),
+            );
+        } else if let Some(policies) = self.kept_from_names() {
+            let said = format!(
+                "{name} is not found: networkpolicy {} lets the pod ask no name server",
+                listed(&policies)
+            );
+            let next = "Add a rule for egress to port 53 of UDP and TCP, at the pods `k8s-app: kube-dns` of kube-system";
+            self.say(Stage::Name, Ends, said, next.to_owned());
+        } else {
+            let is = match text(service, &["spec", "clusterIP"]) {
+                _ if is_alias => format!(
+                    "another name for {}, which is not followed",
+                    text(service, &["spec", "externalName"])
+                ),
+                "None" => "the addresses of its ready endpoints".to_owned(),
+                address => address.to_owned(),
+            };
+            self.passes(Stage::Name, format!("{name} is {is}"));
+        }
+        !is_alias
+    }
+
+    /// The policies that keep the pod from the DNS address.
+    fn kept_from_names(&self) -> Option<Vec<String>> {
+        let pod = &self.facts.pod;
+        let client = ConnectionEnd::pod(
+            pod,
+            &self.namespace(object::namespace(pod)),
+            addresses(pod).next()?,
+        );
+        let address = self.facts.names.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let server =
+            ConnectionEnd::part_of_node(Identity::names(), &self.namespace(SYSTEM), address);
+        match judge(&self.policies, &client, &server, Protocol::named("UDP")?, 53).egress {
+            PolicyDecision::Denied(policies) => Some(policies),
+            PolicyDecision::Open | PolicyDecision::Allowed(_) => None,
+        }
+    }
+
+    /// Those that are asked about.
+    pub(super) fn ports(&mut self) -> Vec<ServicePort> {
+        let all = list_at(&self.facts.service, &["spec", "ports"]).iter();
+        let all: Vec<ServicePort> = all.filter_map(|port| object::from_value(port).ok()).collect();
+        let Some(asked) = &self.facts.port else {
+            if all.is_empty() {
+                let said = "the Service names no port, so there is none to follow".to_owned();
+                self.say(Stage::Port, Unknown, said, String::new());
+            }
+            return all;
+        };
+        let is_meant = |port: &&ServicePort| {
+            port.name.as_ref() == Some(asked) || port.port.to_string() == *asked
+        };
+        let meant: Vec<ServicePort> = all.iter().filter(is_meant).cloned().collect();
+        if meant.is_empty() {
+            let next = format!(
+                "Add it to the Service, or connect to one that it has: {}",
+                listed(&all.iter().map(shown).collect::<Vec<_>>())
+            );
+            self.say(Stage::Port, Ends, format!("the Service has no port {asked}"), next);
+        }
+        meant
+    }
+
+    /// The address from which the pod connects: of the first of the Service's families that it has.
+    pub(super) fn port(&mut self, port: &ServicePort) -> Option<IpAddr> {
+        let families = list_at(&self.facts.service, &["spec", "ipFamilies"]);
+        let mut own = families.iter().filter_map(|family| {
+            addresses(&self.facts.pod).find(|it| it.is_ipv6() == (family == "IPv6"))
+        });
+        let Some(from) = own.next() else {
+            let said = format!("{} is of IPv6 alone, and the pod has no such address", shown(port));
+            self.say(
+                Stage::Port,
+                Ends,
+                said,
+                "Make the pod anew: it was made before the cluster had IPv6".to_owned(),
+            );
+            return None;
+        };
+        self.passes(
+            Stage::Port,
+            format!("{} is a port of the Service, asked from {from}", shown(port)),
+        );
+        Some(from)
+    }
+}

@@ -1,0 +1,119 @@
+use super::Outcome::{Ends, Partly, Passes, Unknown};
+use super::*;
+
+fn pod(name: &str, node: &str, address: &str) -> Value {
+    json!({"metadata": {"name": name, "namespace": "shop", "labels": {"app": name}},
+        "spec": {"nodeName": node, "dnsPolicy": "ClusterFirst"}, "status": {"phase": "Running", "podIPs": [{"ip": address}]}})
+}
+
+fn node(name: &str, part: u8) -> Value {
+    json!({"metadata": {"name": name}, "spec": {"podCIDRs": [format!("10.244.{part}.0/24")]},
+        "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
+}
+
+/// A client on n1, and port 80 of a Service that leads to port 8080 of `a` on n2 and `b` on n3.
+fn facts() -> PathInputs {
+    let endpoints = json!([{"addresses": ["10.244.2.2"], "nodeName": "n2"}, {"addresses": ["10.244.3.2"], "nodeName": "n3"}]);
+    PathInputs {
+        pod: pod("client", "n1", "10.244.1.2"),
+        service: json!({"metadata": {"name": "web", "namespace": "shop"},
+            "spec": {"clusterIP": "10.96.0.7", "ipFamilies": ["IPv4"], "ports": [{"port": 80}]}}),
+        slices: vec![
+            json!({"metadata": {}, "addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": endpoints}),
+        ],
+        pods: vec![pod("a", "n2", "10.244.2.2"), pod("b", "n3", "10.244.3.2")],
+        policies: Some(Vec::new()),
+        nodes: Some(vec![node("n1", 1), node("n2", 2), node("n3", 3)]),
+        ..PathInputs::default()
+    }
+}
+
+fn policy(app: &str, direction: &str, port: u16) -> Option<Vec<Value>> {
+    let rules =
+        json!([{"ports": [{"protocol": "TCP", "port": port}, {"protocol": "UDP", "port": port}]}]);
+    let spec = json!({"podSelector": {"matchLabels": {"app": app}}, "policyTypes": [direction], direction.to_lowercase(): rules});
+    Some(vec![json!({"metadata": {"name": "wall", "namespace": "shop"}, "spec": spec})])
+}
+
+/// All that does not simply pass; whatever is wrong says what to do.
+fn remarks(change: impl FnOnce(&mut PathInputs)) -> Vec<(Stage, Outcome)> {
+    let mut facts = facts();
+    change(&mut facts);
+    let steps = walk(&facts);
+    assert!(steps.iter().all(|step| step.is_wrong() != step.next.is_empty()), "{steps:#?}");
+    steps
+        .iter()
+        .filter(|step| step.outcome != Passes)
+        .map(|step| (step.stage, step.outcome))
+        .collect()
+}
+
+#[test]
+fn an_open_way_passes_every_stage_and_names_the_endpoints() {
+    use Stage::{Egress, Endpoints, Ingress, Name, Node, Pod, Port};
+    let steps = walk(&facts());
+    assert_eq!(
+        steps.iter().map(|it| it.stage).collect::<Vec<_>>(),
+        [Pod, Name, Port, Endpoints, Egress, Ingress, Node]
+    );
+    assert_eq!(steps[3].said, "2 of 2 (ready): pod/a at 10.244.2.2:8080, pod/b at 10.244.3.2:8080");
+    assert_eq!(remarks(|_| {}), []);
+}
+
+#[test]
+fn the_way_ends_before_the_endpoints_where_pod_name_or_port_are_missing() {
+    assert_eq!(remarks(|it| it.pod["status"] = json!({})), [(Stage::Pod, Ends)]);
+    assert_eq!(remarks(|it| it.pod["spec"]["hostNetwork"] = json!(true)), [(Stage::Name, Ends)]);
+    assert_eq!(remarks(|it| it.port = Some("8080".to_owned())), [(Stage::Port, Ends)]);
+    assert_eq!(
+        remarks(|it| it.service["spec"]["ipFamilies"] = json!(["IPv6"])),
+        [(Stage::Port, Ends)]
+    );
+    assert_eq!(remarks(|it| it.slices.clear()), [(Stage::Endpoints, Ends)]);
+    assert_eq!(
+        remarks(|it| it.service["spec"]["internalTrafficPolicy"] = json!("Local")),
+        [(Stage::Endpoints, Ends)]
+    );
+}
+
+#[test]
+fn policies_are_asked_about_names_and_about_the_endpoints_port() {
+    assert_eq!(remarks(|it| it.policies = policy("client", "Egress", 8080)), [(Stage::Name, Ends)]);
+    assert_eq!(remarks(|it| it.policies = policy("client", "Egress", 53)), [(Stage::Egress, Ends)]);
+    assert_eq!(remarks(|it| it.policies = policy("a", "Ingress", 80)), [(Stage::Ingress, Partly)]);
+    assert_eq!(remarks(|it| it.policies = policy("a", "Ingress", 8080)), []);
+}
+
+#[test]
+fn a_silent_node_loses_what_goes_to_it_or_comes_from_it() {
+    for (index, outcome) in [(0, Ends), (1, Partly)] {
+        let silent = |it: &mut PathInputs| {
+            it.nodes.as_mut().expect("nodes")[index]["status"]["conditions"][0]["status"] =
+                json!("Unknown");
+        };
+        assert_eq!(remarks(silent), [(Stage::Node, outcome)]);
+    }
+}
+
+#[test]
+fn what_may_not_be_read_is_not_called_open() {
+    let blind = remarks(|it| (it.policies, it.nodes) = (None, None));
+    assert_eq!(
+        blind,
+        [(Stage::Egress, Unknown), (Stage::Ingress, Unknown), (Stage::Node, Unknown)]
+    );
+}
+
+#[test]
+fn the_api_is_at_the_pods_own_node() {
+    let api = json!({"name": "kubernetes", "namespace": "default"});
+    let steps = walk(&PathInputs {
+        service: json!({"metadata": api, "spec": facts().service["spec"]}),
+        policies: policy("client", "Egress", 53),
+        ..facts()
+    });
+    assert_eq!(
+        steps.last().map(|it| it.said.as_str()),
+        Some("networkpolicy wall of shop drops what goes to 10.244.1.1:6443")
+    );
+}

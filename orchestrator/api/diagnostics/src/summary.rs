@@ -1,0 +1,179 @@
+//! The little that is read of every object: enough to know whose it is, and whether it needs a closer look.
+//!
+//! Names and labels are borrowed from the stored bytes, where they stand as they are: their letters need no escapes.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use podium_types::LabelSelector;
+use podium_types::object::{list_at, str_at};
+use podium_types::time::{parse_time, time_of};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// See the module. One shape for all kinds: what a kind does not have stays empty.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ObjectSummary<'a> {
+    #[serde(skip)]
+    bytes: &'a [u8],
+    #[serde(borrow)]
+    pub(crate) metadata: Metadata<'a>,
+    #[serde(borrow)]
+    pub(crate) spec: Spec<'a>,
+    #[serde(borrow)]
+    pub(crate) status: Status<'a>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Metadata<'a> {
+    name: &'a str,
+    pub(crate) namespace: &'a str,
+    #[serde(borrow)]
+    pub(crate) labels: BTreeMap<&'a str, &'a str>,
+    #[serde(borrow)]
+    owner_references: Vec<Owner<'a>>,
+    #[serde(borrow)]
+    creation_timestamp: Option<&'a str>,
+    #[serde(borrow)]
+    deletion_timestamp: Option<&'a str>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Owner<'a> {
+    #[serde(borrow)]
+    kind: Cow<'a, str>,
+    #[serde(borrow)]
+    name: Cow<'a, str>,
+    controller: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Spec<'a> {
+    pub(crate) node_name: &'a str,
+    pub(crate) replicas: usize,
+    pub(crate) unschedulable: bool,
+    #[serde(borrow)]
+    pub(crate) taints: Vec<Taint<'a>>,
+    pub(crate) newcomer: Option<serde::de::IgnoredAny>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Taint<'a> {
+    pub(crate) key: &'a str,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Status<'a> {
+    #[serde(borrow)]
+    phase: Cow<'a, str>,
+    #[serde(borrow)]
+    conditions: Vec<Condition<'a>>,
+    container_statuses: Vec<Restarts>,
+    init_container_statuses: Vec<Restarts>,
+    pub(crate) voter: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Condition<'a> {
+    #[serde(borrow, rename = "type")]
+    kind: Cow<'a, str>,
+    #[serde(borrow)]
+    status: Cow<'a, str>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Restarts {
+    restart_count: i64,
+}
+
+impl<'a> ObjectSummary<'a> {
+    pub(crate) fn at(bytes: &'a [u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok().map(|glance: Self| Self { bytes, ..glance })
+    }
+
+    /// The object with all its fields.
+    pub(crate) fn whole(&self) -> Value {
+        serde_json::from_slice(self.bytes).unwrap_or_default()
+    }
+
+    /// What it takes to read it whole.
+    pub(crate) fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub(crate) fn name(&self) -> &'a str {
+        self.metadata.name
+    }
+
+    pub(crate) fn created(&self) -> Option<Timestamp> {
+        self.metadata.creation_timestamp.and_then(parse_time)
+    }
+
+    /// The kind and the name of its controller.
+    pub(crate) fn owner(&self) -> Option<(&str, &str)> {
+        let owner = self.metadata.owner_references.iter().find(|it| it.controller)?;
+        Some((&owner.kind, &owner.name))
+    }
+
+    pub(crate) fn is_in(&self, selector: &LabelSelector) -> bool {
+        selector.matches_labels(|key| self.metadata.labels.get(key).copied())
+    }
+
+    /// Whether a condition is true.
+    pub(crate) fn is(&self, condition: &str) -> bool {
+        self.status.conditions.iter().any(|it| it.kind == condition && it.status == "True")
+    }
+
+    /// Whether it is a pod that runs or is to run.
+    pub(crate) fn is_active(&self) -> bool {
+        self.metadata.deletion_timestamp.is_none()
+            && !matches!(&*self.status.phase, "Succeeded" | "Failed")
+    }
+
+    pub(crate) fn serves(&self) -> bool {
+        self.is_active() && self.is("Ready")
+    }
+
+    /// Whether it is a pod with which surely nothing is wrong.
+    pub(crate) fn is_calm(&self) -> bool {
+        let Status { phase, container_statuses, init_container_statuses, .. } = &self.status;
+        let mut containers = container_statuses.iter().chain(init_container_statuses);
+        let is_done = phase == "Succeeded" && self.metadata.deletion_timestamp.is_none();
+        is_done || (self.serves() && containers.all(|it| it.restart_count == 0))
+    }
+}
+
+/// Whether a text stands in an object: the cheapest look of all, to pass over most.
+pub(crate) fn mentions(bytes: &[u8], text: &str) -> bool {
+    std::str::from_utf8(bytes).is_ok_and(|all| all.contains(text))
+}
+
+/// The text at a path; empty if there is none.
+pub(crate) fn text<'a>(value: &'a Value, path: &[&str]) -> &'a str {
+    str_at(value, path).unwrap_or_default()
+}
+
+/// A condition of an object; null if it has no such.
+pub(crate) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
+    let all = list_at(object, &["status", "conditions"]);
+    all.iter().find(|it| it["type"] == kind).unwrap_or(&Value::Null)
+}
+
+/// A condition of an object, if it is true.
+pub(crate) fn holds<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
+    Some(condition(object, kind)).filter(|it| it["status"] == "True")
+}
+
+/// Since when a condition is what it is.
+pub(crate) fn changed(condition: &Value) -> Option<Timestamp> {
+    time_of(&condition["lastTransitionTime"])
+}

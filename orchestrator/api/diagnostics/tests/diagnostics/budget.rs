@@ -1,0 +1,34 @@
+//! A namespace that has too much to read.
+
+use podium_diagnostics::Reason;
+use podium_types::kind::resources;
+use serde_json::json;
+
+use crate::fixture::{Fixture, NO_TAG, says, unpulled};
+
+#[test]
+fn a_namespace_spends_only_its_own_budget_and_says_so() {
+    let mut world = Fixture::new(16);
+    let mut large = unpulled(NO_TAG);
+    large["spec"]["containers"][0]["args"] = json!(["x".repeat(256 << 10)]);
+    for n in 0..16 {
+        world.put(resources::PODS, &format!("shop/p{n}"), large.clone());
+    }
+    let service = json!({"spec": {"selector": {"app": "web"}}});
+    for n in 0..20 {
+        world.put(resources::SERVICES, &format!("shop/s{n}"), service.clone());
+    }
+    world.put(resources::NAMESPACES, "tail", json!({}));
+    world.put(resources::PODS, "tail/a", unpulled(NO_TAG));
+    world.put(resources::SERVICES, "tail/last", service);
+
+    let listed = world.listed();
+    let reason = |name: &str| listed.iter().find(|it| it.0 == name).map(|it| it.2);
+    assert_eq!(reason("namespace.shop"), Some(Reason::Incomplete));
+    assert_eq!(reason("service.s0"), Some(Reason::ImageNotFound));
+    assert_eq!(reason("service.s9"), None);
+    assert_eq!(reason("service.last"), Some(Reason::ImageNotFound));
+    let is_true = |it: Reason| matches!(it, Reason::ImageNotFound | Reason::Incomplete);
+    assert!(listed.iter().all(|it| is_true(it.2)), "{listed:?}");
+    says(&world.at("namespace.shop"), Reason::Incomplete, "incomplete", "Ask for one");
+}

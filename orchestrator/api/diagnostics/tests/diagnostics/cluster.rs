@@ -1,0 +1,222 @@
+//! Machines, voters, upgrades, and what the API depends on.
+
+use podium_diagnostics::{DiagnosisContext, LookupError, Reason, Severity};
+use podium_types::kind::resources;
+use serde_json::json;
+
+use crate::fixture::{Fixture, NO_TAG, ago, condition, ready, says, unpulled};
+
+const N2: &str = "kube-system/node.n2";
+
+#[test]
+fn what_a_node_says_of_itself_gets_a_next_step() {
+    for (kind, reason, next) in [
+        ("DiskPressure", Reason::DiskFull, "spec.nodeName=n2"),
+        ("DiskSlow", Reason::DiskSlow, "kubectl drain n2"),
+        ("DiskFailing", Reason::DiskFailing, "replace the disk"),
+        ("ClockSkewed", Reason::ClockSkewed, "machine.time.servers"),
+        ("MTUTooLarge", Reason::MTUTooLarge, "mtu"),
+        ("NameserversSilent", Reason::NameserversSilent, "machine.network.nameservers"),
+        ("DriverMissing", Reason::DriverMissing, "--module"),
+        ("ConfigRefused", Reason::ConfigRefused, "podium machine apply n2"),
+    ] {
+        let mut world = Fixture::new(0);
+        world.node("n2", &json!({}), &[condition(kind, "False", "")]);
+        assert_eq!((world.listed(), world.at(N2).reason), (vec![], Reason::Fine));
+        world.node("n2", &json!({}), &[condition(kind, "True", "its figures are 7")]);
+        says(&world.at(N2), reason, "Node n2: its figures are 7.", next);
+        assert_eq!(world.look().survey("").troubles, [world.at(N2)]);
+    }
+}
+
+#[test]
+fn nodes_that_say_the_same_are_one_trouble() {
+    let mut world = Fixture::new(0);
+    for name in ["n1", "n2", "n3"] {
+        world.node(
+            name,
+            &json!({}),
+            &[condition("NameserversSilent", "True", "its nameserver is silent")],
+        );
+    }
+    let all = world.look().survey("").troubles;
+    let told: Vec<_> = all.iter().map(|it| (&*it.cause, it.affected)).collect();
+    assert_eq!(told, [("Node n1 (like n2, n3): its nameserver is silent.", 3)]);
+}
+
+#[test]
+fn a_silent_node_is_a_voter_a_worker_or_on_its_way_to_another_version() {
+    let mut world = Fixture::new(0);
+    let silent = [condition("Ready", "Unknown", ""), condition("DiskSlow", "True", "old")];
+    world.node("n2", &json!({}), &silent);
+    assert_eq!(world.listed(), [("node.n2".to_owned(), Severity::Critical, Reason::VoterDown)]);
+    for name in [N2, "kube-system/cluster.voters"] {
+        says(
+            &world.at(name),
+            Reason::VoterDown,
+            "2 of 3 are left, and if one more fails",
+            "podium replace n2",
+        );
+    }
+    world.put(resources::MACHINES, "n2", json!({}));
+    says(&world.at(N2), Reason::NodeDown, "Node n2 is silent", "power");
+    let annotations = json!({"podium.dev/cordoned-by": "upgrade"});
+    world.put(
+        resources::NODES,
+        "n2",
+        json!({"metadata": {"annotations": annotations}, "status": {"conditions": silent}}),
+    );
+    assert_eq!(world.listed(), [("node.n2".to_owned(), Severity::Waiting, Reason::Upgrading)]);
+}
+
+#[test]
+fn without_a_leader_nothing_is_said_to_be_fine() {
+    let world = Fixture::with(ready());
+    let look =
+        DiagnosisContext { leaderless: Some((world.look().now, "n2, n3 missing")), ..world.look() };
+    says(
+        &look.at("kube-system", "node.n2").expect("told"),
+        Reason::NoQuorum,
+        "n2, n3 missing",
+        "podium recover",
+    );
+    let all = DiagnosisContext { sees_all: false, ..look }.survey("shop").troubles;
+    let told: Vec<_> = all.iter().map(|it| (&*it.namespace, it.reason)).collect();
+    assert_eq!(told, [("shop", Reason::NoQuorum)]);
+}
+
+#[test]
+fn machines_are_hidden_from_who_sees_one_namespace() {
+    let mut world = Fixture::new(0);
+    world.node("n2", &json!({}), &[condition("DiskSlow", "True", "")]);
+    assert_eq!(world.tenant().survey("kube-system").troubles, []);
+    for name in ["node.n2", "node.n9", "cluster.voters", "apiservice.v1.a.io"] {
+        assert_eq!(world.tenant().at("kube-system", name), Err(LookupError::Hidden), "{name}");
+    }
+    for name in ["namespace.other", "pod.none", "web", ".", "deployment.web:nothing"] {
+        assert_eq!(world.tenant().at("shop", name), Err(LookupError::NotFound), "{name}");
+    }
+}
+
+#[test]
+fn a_drain_is_blocked_by_the_budget_of_a_pod_that_is_there() {
+    let mut world = Fixture::with(ready());
+    let budget = json!({
+        "spec": {"selector": {"matchLabels": {"app": "web"}}},
+        "status": {"disruptionsAllowed": 0, "desiredHealthy": 1, "currentHealthy": 1},
+    });
+    world.put(resources::POD_DISRUPTION_BUDGETS, "shop/keep", budget);
+    for name in ["n1", "n2"] {
+        world.node(name, &json!({"unschedulable": true}), &[]);
+    }
+    let blocked = world.at("kube-system/node.n1");
+    says(
+        &blocked,
+        Reason::DrainBlocked,
+        "shop/keep needs 1 ready and has 1, so pod a",
+        "edit pdb keep -n shop",
+    );
+    says(&world.at(N2), Reason::Cordoned, "cordoned", "kubectl uncordon n2");
+    assert_eq!(world.look().survey("").troubles, [blocked, world.at(N2)]);
+}
+
+#[test]
+fn webhooks_and_api_services_are_followed_to_their_pods() {
+    let mut world = Fixture::with(unpulled(NO_TAG));
+    let service = json!({"namespace": "shop", "name": "web"});
+    let hooks = json!({"webhooks": [{"name": "a.io", "failurePolicy": "Fail", "clientConfig": {"service": service}}]});
+    world.put(resources::MUTATING_WEBHOOK_CONFIGURATIONS, "checks", hooks);
+    let unavailable = json!({"spec": {"service": service}, "status": {"conditions": [condition("Available", "False", "")]}});
+    world.put(resources::API_SERVICES, "v1.a.io", unavailable);
+    let hook = "kube-system/mutatingwebhookconfiguration.checks";
+    says(
+        &world.at(hook),
+        Reason::WebhookDown,
+        "no Service shop/web",
+        "delete mutatingwebhookconfiguration checks",
+    );
+    world.put(resources::SERVICES, "shop/web", json!({"spec": {"selector": {"app": "web"}}}));
+    says(
+        &world.at(hook),
+        Reason::WebhookDown,
+        "the registry has no image shop:1",
+        "kubectl set image",
+    );
+    says(
+        &world.at("kube-system/apiservice.v1.a.io"),
+        Reason::APIServiceDown,
+        "no image shop:1",
+        "kubectl set image",
+    );
+    assert_eq!(world.listed()[0].2, Reason::WebhookDown);
+}
+
+#[test]
+fn an_upgrade_tells_the_worst_of_what_it_waits_for() {
+    let name = "kube-system/clusterupgrade.cluster";
+    let mut world = Fixture::new(0);
+    says(&world.at(name), Reason::Fine, "No upgrade", "");
+    let going = |waits: &str| json!({"machines": 3, "updated": 1, "waitsFor": ["n3 gets 0.2.0", waits], "conditions": [condition("Progressing", "True", "")]});
+    for (status, reason, cause) in [
+        (
+            going("n2 gets 0.2.0"),
+            Reason::Upgrading,
+            "The upgrade to 0.2.0 has reached 1 of 3 machines: n3 gets 0.2.0.",
+        ),
+        (going("n2: disruption budget keep keeps a"), Reason::DrainBlocked, "budget keep"),
+        (
+            going("n2 refuses it: room: too large; build a smaller one"),
+            Reason::UpgradeRefused,
+            "too large",
+        ),
+        (
+            json!({"failed": {"machine": "n2", "reason": "it did not serve"}}),
+            Reason::UpgradeFailed,
+            "on n2 (it did not serve)",
+        ),
+        (
+            json!({"machines": 3, "updated": 3, "conditions": [condition("Progressing", "False", "")]}),
+            Reason::Fine,
+            "3 of 3",
+        ),
+    ] {
+        world.put(
+            resources::CLUSTER_UPGRADES,
+            "cluster",
+            json!({"spec": {"version": "0.2.0"}, "status": status}),
+        );
+        says(&world.at(name), reason, cause, "");
+    }
+}
+
+#[test]
+fn a_namespace_that_does_not_end_names_the_finalizer_and_nothing_else() {
+    let mut world = Fixture::with(unpulled(NO_TAG));
+    let conditions = [
+        condition(
+            "NamespaceContentRemaining",
+            "True",
+            "Some resources are remaining: kettles.a.io has 1 resource instances",
+        ),
+        condition(
+            "NamespaceFinalizersRemaining",
+            "True",
+            "Some content in the namespace has finalizers remaining: a.io/cool in 1 resource instances",
+        ),
+    ];
+    world.put(
+        resources::NAMESPACES,
+        "shop",
+        json!({"metadata": {"deletionTimestamp": ago(100)}, "status": {"conditions": conditions}}),
+    );
+    assert_eq!(
+        world.listed(),
+        [("namespace.shop".to_owned(), Severity::Warning, Reason::FinalizerWaits)]
+    );
+    says(
+        &world.at("namespace.shop"),
+        Reason::FinalizerWaits,
+        "a.io/cool in 1 resource instances (kettles.a.io",
+        "controller",
+    );
+}

@@ -1,0 +1,79 @@
+//! Ingresses, Gateways and routes.
+
+use podium_diagnostics::Reason;
+use podium_types::gateway::{CONTROLLER, GATEWAY_CLASSES, GATEWAYS, HTTP_ROUTES, SECRET_TYPE};
+use podium_types::kind::resources;
+use serde_json::json;
+
+use crate::fixture::{Fixture, NO_TAG, condition, ready, says, unpulled};
+
+fn put_service(world: &mut Fixture, port: u16) {
+    let spec = json!({"selector": {"app": "web"}, "ports": [{"port": port}]});
+    world.put(resources::SERVICES, "shop/web", json!({"spec": spec}));
+}
+
+#[test]
+fn ingress_reports_its_class_secret_and_backend_in_turn() {
+    let mut world = Fixture::with(unpulled(NO_TAG));
+    let path = json!({"backend": {"service": {"name": "web", "port": {"number": 80}}}});
+    let spec = json!({"ingressClassName": "podium", "tls": [{"secretName": "tls"}], "rules": [{"http": {"paths": [path]}}]});
+    world.put(resources::INGRESSES, "shop/web", json!({"spec": spec}));
+    says(
+        &world.at("ingress.web"),
+        Reason::ClassMissing,
+        "podium does not exist",
+        "ingressClassName",
+    );
+    world.put(resources::INGRESS_CLASSES, "podium", json!({"spec": {"controller": "other"}}));
+    assert_eq!(world.at("ingress.web").reason, Reason::Fine);
+    world.put(resources::INGRESS_CLASSES, "podium", json!({"spec": {"controller": CONTROLLER}}));
+    says(&world.at("ingress.web"), Reason::ConfigMissing, "Secret tls", "create secret tls");
+    world.put(resources::SECRETS, "shop/tls", json!({"type": SECRET_TYPE}));
+    says(&world.at("ingress.web"), Reason::BackendMissing, "web does not exist", "Create it");
+    put_service(&mut world, 8080);
+    says(&world.at("ingress.web"), Reason::BackendMissing, "no port 80", "targetPort");
+    put_service(&mut world, 80);
+    let (name, _, reason) = world.listed().pop().expect("problems");
+    assert_eq!((name.as_str(), reason), ("ingress.web", Reason::ImageNotFound));
+    world.put(resources::PODS, "shop/a", ready());
+    let slice = json!({
+        "metadata": {"labels": {"kubernetes.io/service-name": "web"}},
+        "endpoints": [{"conditions": {"ready": true}}],
+    });
+    world.put(resources::ENDPOINT_SLICES, "shop/web-x", slice);
+    assert_eq!(world.listed(), []);
+}
+
+#[test]
+fn route_reports_its_conditions_and_backends_in_its_own_namespace() {
+    let mut world = Fixture::with(unpulled(NO_TAG));
+    put_service(&mut world, 80);
+    let mut route = |namespace, parents| {
+        let rule = json!({"backendRefs": [{"name": "web", "namespace": namespace, "port": 80}]});
+        let route = json!({"spec": {"rules": [rule]}, "status": {"parents": parents}});
+        world.put(HTTP_ROUTES, "shop/web", route);
+        world.at("httproute.web")
+    };
+    let accepted = |status| json!([{"conditions": [condition("Accepted", status, "no listener")]}]);
+    says(&route("shop", json!([])), Reason::NotAccepted, "no Gateway", "parentRefs");
+    says(&route("shop", accepted("False")), Reason::NotAccepted, "no listener", "describe");
+    assert_eq!(route("shop", accepted("True")).reason, Reason::ImageNotFound);
+    assert_eq!(route("other", accepted("True")).reason, Reason::Fine);
+}
+
+#[test]
+fn gateway_reports_its_class_and_listeners() {
+    let mut world = Fixture::with(ready());
+    let listener = json!({"conditions": [condition("ResolvedRefs", "False", "no Secret tls")]});
+    let gateway =
+        json!({"spec": {"gatewayClassName": "podium"}, "status": {"listeners": [listener]}});
+    world.put(GATEWAYS, "shop/edge", gateway);
+    says(
+        &world.at("gateway.edge"),
+        Reason::ClassMissing,
+        "GatewayClass podium",
+        "gatewayClassName",
+    );
+    world.put(GATEWAY_CLASSES, "podium", json!({}));
+    says(&world.at("gateway.edge"), Reason::NotAccepted, "no Secret tls", "describe");
+}

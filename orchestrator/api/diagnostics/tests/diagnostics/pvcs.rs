@@ -1,0 +1,88 @@
+//! Claims without a volume, and their pods.
+
+use podium_diagnostics::{Reason, Severity};
+use podium_types::kind::resources::{self, PERSISTENT_VOLUME_CLAIMS as CLAIMS};
+use serde_json::{Value, json};
+
+use crate::fixture::{Fixture, ago, condition, says, waiting};
+
+const DATA: &str = "persistentvolumeclaim.data";
+
+fn claim(class: &str, phase: &str) -> Value {
+    let spec = json!({"storageClassName": class, "resources": {"requests": {"storage": "2Gi"}}});
+    json!({"spec": spec, "status": {"phase": phase}})
+}
+
+/// The pod `a` has the claim `data`, and the scheduler has said this of it. The class `late` waits for pods.
+fn unplaced(said: &str) -> Fixture {
+    let mut pod = waiting("", "");
+    pod["spec"]["nodeName"] = json!("");
+    pod["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    pod["status"] =
+        json!({"phase": "Pending", "conditions": [condition("PodScheduled", "False", said)]});
+    let mut world = Fixture::with(pod);
+    let class = json!({"provisioner": "disk.example", "volumeBindingMode": "WaitForFirstConsumer"});
+    world.put(resources::STORAGE_CLASSES, "late", class);
+    world
+}
+
+#[test]
+fn a_pod_says_what_its_claim_lacks() {
+    let mut world =
+        unplaced("0/3 nodes are available: 3 node(s) did not have enough free storage.");
+    says(&world.at("pod.a"), Reason::ClaimMissing, "there is no claim data", "claimName");
+    world.put(CLAIMS, "shop/data", claim("fast", "Pending"));
+    for about in ["deployment.web", DATA] {
+        says(
+            &world.at(about),
+            Reason::ClassMissing,
+            "there is no StorageClass fast",
+            "Make that class",
+        );
+    }
+    world.put(CLAIMS, "shop/data", claim("late", "Pending"));
+    for about in ["pod.a", DATA] {
+        says(&world.at(about), Reason::NoRoom, "no node has room for its volume", "smaller");
+    }
+    world.event("data", "ProvisioningFailed", "the array is full", 5);
+    says(&world.at("pod.a"), Reason::ProvisioningFailed, "the array is full", "disk.example");
+    world.put(CLAIMS, "shop/data", claim("late", "Lost"));
+    assert_eq!(world.listed()[0].1, Severity::Critical);
+    says(&world.at(DATA), Reason::VolumeLost, "is gone", "Make that PersistentVolume again");
+}
+
+#[test]
+fn a_replicated_claim_says_what_its_copies_lack() {
+    let mut world = unplaced("0/3 nodes are available: 3 node(s) had no copy that is in sync.");
+    let mut bound = claim("late", "Bound");
+    let lacking = condition("VolumeDegraded", "True", "the copy on n2 is stale");
+    bound["status"]["conditions"] = json!([lacking]);
+    world.put(CLAIMS, "shop/data", bound.clone());
+    says(&world.at(DATA), Reason::VolumeDegraded, "on n2 is stale", "podium volumes");
+    bound["status"]["conditions"][0]["type"] = json!("VolumeClosed");
+    world.put(CLAIMS, "shop/data", bound);
+    for about in ["pod.a", DATA] {
+        says(&world.at(about), Reason::VolumeClosed, "on n2 is stale", "accept-loss data -n shop");
+    }
+}
+
+#[test]
+fn a_pod_waits_for_the_node_that_still_has_its_volume() {
+    let mut pod = waiting("ContainerCreating", "");
+    pod["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    let mut world = Fixture::with(pod);
+    let mut bound = claim("late", "Bound");
+    bound["spec"]["volumeName"] = json!("pv");
+    world.put(CLAIMS, "shop/data", bound.clone());
+    world.put(
+        resources::PERSISTENT_VOLUMES,
+        "pv",
+        json!({"spec": {"csi": {"driver": "d", "volumeHandle": "h"}}}),
+    );
+    world.event("a", "FailedAttachVolume", "Multi-Attach error for volume \"pv\"", 900);
+    says(&world.at("pod.a"), Reason::VolumeBusy, "another node still has", "out-of-service");
+    says(&world.at(DATA), Reason::Fine, "has the volume pv", "");
+    bound["metadata"]["deletionTimestamp"] = json!(ago(100));
+    world.put(CLAIMS, "shop/data", bound);
+    says(&world.at(DATA), Reason::Ending, "pod a still has it", "kubectl delete pod a -n shop");
+}

@@ -1,0 +1,32 @@
+//! Objects that are quarantined after a panic.
+
+use podium_diagnostics::Reason;
+use podium_types::kind::resources;
+use podium_types::panic_containment::{PANICKED, RESUMED};
+use serde_json::json;
+
+use crate::fixture::{Fixture, ago, says};
+
+#[test]
+fn quarantine_is_shown_only_while_it_lasts() {
+    let mut world = Fixture::new(0);
+    let mut is_shown_after = |reason: &str, uid: &str, seconds| {
+        let about = json!({"apiVersion": "apps/v1", "kind": "Deployment", "namespace": "shop", "name": "web", "uid": uid});
+        let event = json!({
+            "involvedObject": about, "reason": reason, "message": "panic at a.rs:1",
+            "reportingComponent": "deployment-controller", "lastTimestamp": ago(seconds),
+        });
+        world.put(resources::EVENTS, &format!("shop/quarantine.web.{reason}"), event);
+        let is_listed = world.listed().iter().any(|it| it.0 == "deployment.web:quarantined");
+        for name in ["deployment.web", "deployment.web:quarantined"].iter().filter(|_| is_listed) {
+            let cause = "Deployment web is quarantined by deployment-controller: panic at a.rs:1";
+            says(&world.at(name), Reason::Quarantined, cause, "delete it");
+        }
+        is_listed
+    };
+    assert!(!is_shown_after(PANICKED, "web", 200), "no longer repeated");
+    assert!(!is_shown_after(PANICKED, "deleted", 30));
+    assert!(is_shown_after(PANICKED, "web", 30));
+    assert!(!is_shown_after(RESUMED, "web", 20));
+    assert!(is_shown_after(PANICKED, "web", 20));
+}

@@ -1,0 +1,78 @@
+//! The rules in CEL of custom kinds: that a definition's can be run, and that objects keep them.
+
+use std::collections::BTreeSet;
+
+use futures::future::BoxFuture;
+use podium_cel::expressions::EvaluationAborted;
+use podium_types::kind::resources;
+use podium_types::validation::{Cause, CauseReason};
+use podium_types::{crd, object};
+use serde_json::Value;
+
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
+use crate::status::Status;
+
+/// So many expressions are checked by one question; the largest definitions have hundreds.
+const TOGETHER: usize = 16;
+
+/// See the module.
+#[derive(Debug, Clone, Copy)]
+pub struct CrdValidationRules;
+
+impl ValidatingPlugin for CrdValidationRules {
+    fn admit<'a>(
+        &'a self,
+        review: AdmissionRequest<'a>,
+        object: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            let version = review.resource.definition.custom.as_ref();
+            let expressions = &review.pipeline.outside().expressions;
+            let causes = match version.and_then(|version| version.rules.as_ref()) {
+                _ if review.operation == Operation::Delete => return Ok(()),
+                Some(schema) => expressions.judge(schema, object, review.old).await,
+                None if is_definition(review) => check(review, object).await,
+                None => return Ok(()),
+            };
+            match causes {
+                Ok(causes) if causes.is_empty() => Ok(()),
+                Ok(causes) => {
+                    Err(Status::invalid(&review.resource.kind, object::name(object), &causes))
+                }
+                Err(EvaluationAborted(why)) if version.is_none() => Err(Status::internal(why)),
+                Err(EvaluationAborted(why)) => Err(review.invalid(
+                    object,
+                    "<nil>",
+                    &format!("its validation rules were not run to their end: {why}"),
+                )),
+            }
+        })
+    }
+}
+
+fn is_definition(review: AdmissionRequest<'_>) -> bool {
+    *review.resource.stored_as() == resources::CUSTOM_RESOURCE_DEFINITIONS
+        && review.subresource.is_empty()
+}
+
+/// What speaks against the expressions that are new in a definition.
+async fn check(
+    review: AdmissionRequest<'_>,
+    definition: &Value,
+) -> Result<Vec<Cause>, EvaluationAborted> {
+    let known: BTreeSet<_> =
+        review.old.into_iter().flat_map(crd::expressions).map(|it| it.1).collect();
+    let new = crd::expressions(definition).into_iter().filter(|(_, text)| !known.contains(text));
+    let (fields, texts): (Vec<_>, Vec<_>) = new.unzip();
+    let mut causes = Vec::new();
+    // The time that expressions have is for each request.
+    for (fields, texts) in fields.chunks(TOGETHER).zip(texts.chunks(TOGETHER)) {
+        let flaws =
+            review.pipeline.outside().expressions.check(texts, &["self", "oldSelf"]).await?;
+        causes.extend(fields.iter().zip(texts).zip(flaws).filter_map(|((field, text), flaw)| {
+            let message = format!("Invalid value: {text:?}: {}", flaw?);
+            Some(Cause { reason: CauseReason::Invalid, field: field.clone(), message })
+        }));
+    }
+    Ok(causes)
+}

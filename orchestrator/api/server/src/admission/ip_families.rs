@@ -1,0 +1,35 @@
+//! The ServiceCIDR that has given the cluster IPv6 stays: pods have addresses by it, and nothing takes those away again.
+
+use futures::future::BoxFuture;
+use podium_types::kind::resources;
+use podium_types::kinds::networking::service_cidr;
+use podium_types::object;
+use serde_json::Value;
+
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
+use crate::status::Status;
+
+/// See the module.
+#[derive(Debug)]
+pub struct IpFamilyProtection;
+
+impl ValidatingPlugin for IpFamilyProtection {
+    fn admit<'a>(
+        &'a self,
+        review: AdmissionRequest<'a>,
+        range: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            if review.operation != Operation::Delete
+                || *review.resource.stored_as() != resources::SERVICE_CIDRS
+            {
+                return Ok(());
+            }
+            let Some(pods) = service_cidr::pod_range(range) else { return Ok(()) };
+            let why = format!(
+                "pods have addresses of {pods} by it; taking IPv6 away is not supported by Podium yet"
+            );
+            Err(Status::forbidden(&review.resource.names, object::name(range), &why))
+        })
+    }
+}

@@ -1,0 +1,157 @@
+//! Nobody gives away a right that they do not have: Kubernetes' rules for whoever writes roles and bindings.
+//!
+//! A role may allow no more than its writer may, unless they may `escalate` it; and a binding may refer to no other role, unless they may
+//! `bind` it. So whoever administrates a namespace can let others into it, and into nothing else.
+
+use futures::future::{BoxFuture, FutureExt as _, ready};
+use podium_types::k8s::api::rbac::v1::RoleRef;
+use podium_types::kind::resources;
+use podium_types::kinds::rbac::rule::{self, PolicyRule, quoted};
+use podium_types::{GroupResource, kinds, object};
+use serde_json::Value;
+
+use super::{AdmissionRequest, Operation, ValidatingPlugin};
+use crate::authorization::rbac::RbacAuthorizer;
+use crate::authorization::{Attributes, Decision, Subject, may_everything};
+use crate::status::Status;
+
+/// Some 25,000 permissions; the role `admin` has a few hundred.
+const COMPARED_BYTES_MAX: usize = 8 << 20;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct NoEscalation {
+    roles: RbacAuthorizer,
+}
+
+impl ValidatingPlugin for NoEscalation {
+    fn admit<'a>(
+        &'a self,
+        review: AdmissionRequest<'a>,
+        object: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        ready(self.check(review, object)).boxed()
+    }
+}
+
+impl NoEscalation {
+    fn check(&self, review: AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
+        let resource = review.resource.stored_as();
+        let is_role = [resources::CLUSTER_ROLES, resources::ROLES].contains(resource);
+        let is_binding =
+            [resources::CLUSTER_ROLE_BINDINGS, resources::ROLE_BINDINGS].contains(resource);
+        let gives = review.operation != Operation::Delete && (is_role || is_binding);
+        if !gives || may_everything(review.user) || is_let_go(review.old, object) {
+            return Ok(());
+        }
+        if is_role { self.check_role(review, object) } else { self.check_binding(review, object) }
+    }
+
+    fn check_role(&self, review: AdmissionRequest<'_>, role: &Value) -> Result<(), Status> {
+        // The name of a new object is not known when it is asked for.
+        let name = review.old.map_or("", object::name);
+        if self.may(review, "escalate", review.resource.stored_as(), name) {
+            return Ok(());
+        }
+        let rules: Vec<PolicyRule> =
+            serde_json::from_value(role["rules"].clone()).unwrap_or_default();
+        self.check_rules(review, role, &rules)?;
+        let gathers = |role: &Value| !role["aggregationRule"].is_null();
+        if (gathers(role) || review.old.is_some_and(gathers))
+            && !self.lacks(review, &everything()).is_empty()
+        {
+            // What such a role will have is nobody's to say.
+            let why = "must have cluster-admin privileges to use the aggregationRule";
+            return Err(Status::forbidden(&review.resource.names, object::name(role), why));
+        }
+        Ok(())
+    }
+
+    fn check_binding(&self, review: AdmissionRequest<'_>, binding: &Value) -> Result<(), Status> {
+        let role: RoleRef = serde_json::from_value(binding["roleRef"].clone()).unwrap_or_default();
+        let (resource, singular) = match role.kind.as_str() {
+            "Role" => (resources::ROLES, "role"),
+            _ => (resources::CLUSTER_ROLES, "clusterrole"),
+        };
+        if self.may(review, "bind", &resource, &role.name) {
+            return Ok(());
+        }
+        let Some(rules) = self.roles.rules_behind(&role, review.namespace, review.state) else {
+            let resource = GroupResource::named(&resource.group, singular);
+            return Err(Status::not_found(&resource, &role.name));
+        };
+        self.check_rules(review, binding, &rules)
+    }
+
+    fn may(
+        &self,
+        review: AdmissionRequest<'_>,
+        verb: &str,
+        resource: &GroupResource,
+        name: &str,
+    ) -> bool {
+        let Some(resource) = kinds::stored(resource) else { return false };
+        let namespace = review.namespace;
+        let subject = Subject::Object { resource, subresource: "", namespace, name };
+        let request = Attributes { user: review.user, verb, subject, fields: "" };
+        self.roles.decide(request, review.state) == Decision::Allow
+    }
+
+    /// What the rules allow and the user may not.
+    fn lacks(&self, review: AdmissionRequest<'_>, rules: &[PolicyRule]) -> Vec<PolicyRule> {
+        let (held, _) = self.roles.rules_of(review.user, review.namespace, review.state);
+        rule::missing(&held, rules)
+    }
+
+    fn check_rules(
+        &self,
+        review: AdmissionRequest<'_>,
+        object: &Value,
+        rules: &[PolicyRule],
+    ) -> Result<(), Status> {
+        if rules.iter().map(rule::bytes_to_compare).fold(0, usize::saturating_add)
+            > COMPARED_BYTES_MAX
+        {
+            let why =
+                "rules: too many permissions to compare with those that are held; split the role";
+            return Err(Status::forbidden(&review.resource.names, object::name(object), why));
+        }
+        let mut lacks: Vec<String> = self.lacks(review, rules).iter().map(rule::print).collect();
+        if lacks.is_empty() {
+            return Ok(());
+        }
+        lacks.sort();
+        let why = format!(
+            "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
+            review.user.name,
+            quoted(&review.user.groups),
+            lacks.join("\n")
+        );
+        Err(Status::forbidden(&review.resource.names, object::name(object), &why))
+    }
+}
+
+fn everything() -> [PolicyRule; 2] {
+    let all = || vec!["*".to_owned()];
+    let on_objects = PolicyRule {
+        verbs: all(),
+        api_groups: Some(all()),
+        resources: Some(all()),
+        ..PolicyRule::default()
+    };
+    let on_paths =
+        PolicyRule { verbs: all(), non_resource_urls: Some(all()), ..PolicyRule::default() };
+    [on_objects, on_paths]
+}
+
+/// Whether only what keeps an object from being collected has changed: its owners and finalizers.
+fn is_let_go(old: Option<&Value>, new: &Value) -> bool {
+    let rest = |object: &Value| {
+        let mut object = object.clone();
+        for field in ["finalizers", "ownerReferences", "managedFields", "resourceVersion"] {
+            object::set_metadata(&mut object, field, None);
+        }
+        object
+    };
+    old.is_some_and(|old| rest(old) == rest(new))
+}

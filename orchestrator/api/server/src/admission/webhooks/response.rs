@@ -1,0 +1,196 @@
+//! What a webhook has said, and how much of it reaches the client.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+
+use crate::status::{Details, Status};
+
+/// Warnings become headers. Kubernetes begins to cut them at this many.
+const WARNINGS_BYTES: usize = 4096;
+const MOST_WARNINGS: usize = 32;
+/// A refusal becomes an Event and a condition. Engines of policies fill some pages.
+const MESSAGE_BYTES: usize = 16 * 1024;
+const MOST_CAUSES: usize = 64;
+const MOST_ANNOTATIONS: usize = 64;
+/// Those that clients know.
+const REASONS: [&str; 18] = [
+    "AlreadyExists",
+    "BadRequest",
+    "Conflict",
+    "Expired",
+    "Forbidden",
+    "Gone",
+    "InternalError",
+    "Invalid",
+    "MethodNotAllowed",
+    "NotAcceptable",
+    "NotFound",
+    "RequestEntityTooLarge",
+    "ServerTimeout",
+    "ServiceUnavailable",
+    "Timeout",
+    "TooManyRequests",
+    "Unauthorized",
+    "UnsupportedMediaType",
+];
+
+/// What an answer has to fit.
+pub(super) struct ExpectedResponse<'a> {
+    /// Of the webhook.
+    pub(super) name: &'a str,
+    pub(super) api_version: &'a str,
+    pub(super) uid: &'a str,
+    pub(super) mutates: bool,
+}
+
+/// An answer that makes sense.
+pub(super) struct Verdict {
+    pub(super) warnings: Vec<String>,
+    /// For the audit log.
+    pub(super) annotations: Vec<(String, String)>,
+    /// What is to be changed, or the refusal.
+    pub(super) outcome: Result<Option<json_patch::Patch>, Status>,
+}
+
+// Go takes null for every field.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Review {
+    api_version: Option<String>,
+    kind: Option<String>,
+    response: Option<Response>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Response {
+    uid: Option<String>,
+    allowed: Option<bool>,
+    status: Option<ResponseStatus>,
+    patch: Option<String>,
+    patch_type: Option<String>,
+    warnings: Option<Vec<String>>,
+    audit_annotations: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Default, Deserialize)]
+struct ResponseStatus {
+    code: Option<i64>,
+    message: Option<String>,
+    reason: Option<String>,
+    details: Option<StatusDetails>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StatusDetails {
+    name: Option<String>,
+    group: Option<String>,
+    kind: Option<String>,
+    causes: Option<Vec<Cause>>,
+    retry_after_seconds: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Cause {
+    reason: Option<String>,
+    message: Option<String>,
+    field: Option<String>,
+}
+
+impl ExpectedResponse<'_> {
+    /// Reads the answer, or says why it is none to this question.
+    pub(super) fn verdict(&self, body: &[u8]) -> Result<Verdict, String> {
+        let review: Review =
+            serde_json::from_slice(body).map_err(|error| cut(Some(error.to_string()), 256))?;
+        let response = review.response.ok_or("webhook response was absent")?;
+        // Nothing of it was asked of the older version.
+        if self.api_version.ends_with("/v1") {
+            let (version, kind) = (cut(review.api_version, 64), cut(review.kind, 64));
+            if version != self.api_version || kind != "AdmissionReview" {
+                let expected = format!("{}, Kind=AdmissionReview", self.api_version);
+                return Err(format!(
+                    "expected webhook response of {expected}, got {version}, Kind={kind}"
+                ));
+            }
+            self.check(&response)?;
+        }
+        let outcome = match (response.allowed, response.patch) {
+            (Some(true), Some(patch)) if self.mutates && !patch.is_empty() => {
+                let text = STANDARD.decode(patch).map_err(|error| format!("patch: {error}"))?;
+                let patch = serde_json::from_slice::<Option<json_patch::Patch>>(&text);
+                let patch = patch.map_err(|error| cut(Some(format!("patch: {error}")), 256))?;
+                Ok(patch.filter(|patch| !patch.0.is_empty()))
+            }
+            (Some(true), _) => Ok(None),
+            _ => Err(response.status.unwrap_or_default().status(self.name)),
+        };
+        let annotations = response.audit_annotations.into_iter().flatten().take(MOST_ANNOTATIONS);
+        let annotations =
+            annotations.map(|(key, value)| (format!("{}/{key}", self.name), value)).collect();
+        Ok(Verdict { warnings: few(response.warnings.unwrap_or_default()), annotations, outcome })
+    }
+
+    fn check(&self, response: &Response) -> Result<(), String> {
+        if response.uid.as_deref() != Some(self.uid) {
+            let found = cut(response.uid.clone(), 64);
+            return Err(format!("expected response.uid={:?}, got {found:?}", self.uid));
+        }
+        let has_patch = response.patch.as_ref().is_some_and(|patch| !patch.is_empty());
+        let why = match (self.mutates, has_patch, response.patch_type.as_deref()) {
+            (_, false, None) | (true, true, Some("JSONPatch")) => return Ok(()),
+            (false, true, _) => "validating webhook may not return response.patch",
+            (false, false, Some(_)) => "validating webhook may not return response.patchType",
+            (true, true, None) => "webhook returned response.patch but not response.patchType",
+            (true, false, Some(_)) => "webhook returned response.patchType but not response.patch",
+            (true, true, Some(_)) => "webhook returned another response.patchType than JSONPatch",
+        };
+        Err(why.to_owned())
+    }
+}
+
+impl ResponseStatus {
+    fn status(self, webhook: &str) -> Status {
+        let (message, reason) = (cut(self.message, MESSAGE_BYTES), cut(self.reason, MESSAGE_BYTES));
+        let denied = format!("admission webhook {webhook:?} denied the request");
+        let message = match [&message, &reason].into_iter().find(|it| !it.is_empty()) {
+            Some(why) => format!("{denied}: {why}"),
+            None => format!("{denied} without explanation"),
+        };
+        let code = self.code.and_then(|code| u16::try_from(code).ok());
+        let about = self.details.unwrap_or_default();
+        let cause = |it: Cause| (cut(it.reason, 64), cut(it.message, 1024), cut(it.field, 1024));
+        let details = Details {
+            name: cut(about.name, 256),
+            group: cut(about.group, 256),
+            kind: cut(about.kind, 256),
+            causes: about.causes.into_iter().flatten().take(MOST_CAUSES).map(cause).collect(),
+            retry_after_seconds: about.retry_after_seconds,
+            ..Details::default()
+        };
+        Status {
+            code: code.filter(|code| (400..600).contains(code)).unwrap_or(400),
+            reason: REASONS.into_iter().find(|known| *known == reason).unwrap_or_default(),
+            details: Box::new(details),
+            ..Status::bad_request(message)
+        }
+    }
+}
+
+fn few(warnings: Vec<String>) -> Vec<String> {
+    let (mut kept, mut room) = (Vec::new(), WARNINGS_BYTES);
+    for warning in warnings.into_iter().take(MOST_WARNINGS) {
+        let warning = cut(Some(warning), room);
+        room -= warning.len();
+        kept.extend(Some(warning).filter(|it| !it.is_empty()));
+    }
+    kept
+}
+
+fn cut(text: Option<String>, bytes: usize) -> String {
+    let text = text.unwrap_or_default();
+    text[..text.floor_char_boundary(bytes)].to_owned()
+}

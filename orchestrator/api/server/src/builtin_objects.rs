@@ -1,0 +1,160 @@
+//! What comes with the image and is stored like anything that a user has made: definitions of custom kinds, and the classes of
+//! Ingresses and Gateways.
+//!
+//! A definition is the image's until somebody else writes its spec. Until then an image with a higher [`NUMBER`] renews it, and none
+//! takes it back to a lower one; afterwards it is left alone. Its fields are nobody's who would object ([`IMAGE_MANAGER`]), so that the
+//! definitions of a project can be applied over it as that project says.
+//!
+//! Schemas have no descriptions and no rules in CEL: kinds that nobody uses cost their text, and no process.
+
+use podium_store::View;
+use podium_types::gateway::{CLASS, CONTROLLER, GATEWAY_CLASSES, GROUP};
+use podium_types::kind::resources;
+use podium_types::kinds::networking::ingress_class::{DEFAULT_ANNOTATION, default_among};
+use podium_types::{ObjectKey, object};
+use serde_json::{Value, json};
+
+use crate::authentication::User;
+use crate::patch::IMAGE_MANAGER;
+use crate::pipeline::{Pipeline, Target, WriteOptions};
+use crate::status::Status;
+
+/// Lists of CustomResourceDefinitions, in JSON; a file for each group.
+const DEFINITIONS: &[&str] = &[
+    include_str!("builtin_objects/gateway.networking.k8s.io.json"),
+    include_str!("builtin_objects/snapshot.storage.k8s.io.json"),
+];
+
+/// The annotation that says which edition of a definition this is.
+const NUMBER: &str = "podium.dev/shipped";
+/// The annotation that says which generation it had when an image wrote it last.
+const GENERATION: &str = "podium.dev/shipped-generation";
+
+/// Whether an object may need what is shipped before it can be made.
+#[must_use]
+pub fn is_needed_by(object: &Value) -> bool {
+    let group = object["apiVersion"].as_str().and_then(|it| it.split_once('/'));
+    let end_of_name = group.filter(|it| it.0.contains('.')).map(|it| format!(".{}\"", it.0));
+    end_of_name.is_some_and(|end| DEFINITIONS.iter().any(|file| file.contains(&end)))
+}
+
+/// Makes what is missing and renews what is older. Doing it again changes nothing.
+///
+/// # Errors
+/// The first of what could not be written; all the rest was tried.
+pub async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
+    let pipeline = &pipeline.unhindered();
+    let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
+    let mut outcome = Ok(());
+    for file in DEFINITIONS {
+        for definition in serde_json::from_str::<Vec<Value>>(file).map_err(Status::internal)? {
+            let key = object::key_of(resources::CUSTOM_RESOURCE_DEFINITIONS, &definition);
+            let present = state.get(&key.storage_key());
+            let present = present.and_then(|record| serde_json::from_slice(&record.value).ok());
+            if let Some(due) = due(definition, present) {
+                outcome = outcome.and(write(pipeline, &key, due).await);
+            }
+        }
+    }
+    for (key, class) in classes(&state) {
+        if state.get(&key.storage_key()).is_none() {
+            outcome = outcome.and(write(pipeline, &key, class).await);
+        }
+    }
+    outcome
+}
+
+/// What is to be written of a shipped definition, if anything.
+fn due(mut shipped: Value, present: Option<Value>) -> Option<Value> {
+    let number = |of: &Value, name| object::annotation(of, name)?.parse::<i64>().ok();
+    let Some(mut present) = present else {
+        object::set_annotation(&mut shipped, GENERATION, Some("1"));
+        return Some(shipped);
+    };
+    let generation = object::generation(&present);
+    if generation > number(&present, GENERATION)?
+        || number(&present, NUMBER) >= number(&shipped, NUMBER)
+        || object::deletion_timestamp(&present).is_some()
+    {
+        return None;
+    }
+    for (name, value) in object::annotations(&shipped) {
+        object::set_annotation(&mut present, name, Some(value));
+    }
+    object::set_annotation(
+        &mut present,
+        GENERATION,
+        Some(&generation.saturating_add(1).to_string()),
+    );
+    present["spec"] = shipped["spec"].take();
+    Some(present)
+}
+
+/// The IngressClass is the default, unless the cluster has one.
+fn classes(state: &View) -> [(ObjectKey, Value); 2] {
+    let prefix = ObjectKey::prefix(&resources::INGRESS_CLASSES, None);
+    let others = state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok());
+    let is_default = default_among(&others.collect::<Vec<Value>>()).is_none().to_string();
+    let for_ingresses = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
+        "metadata": {"name": CLASS, "annotations": {DEFAULT_ANNOTATION: is_default}},
+        "spec": {"controller": CONTROLLER},
+    });
+    let for_gateways = json!({
+        "apiVersion": format!("{GROUP}/v1"), "kind": "GatewayClass",
+        "metadata": {"name": CLASS}, "spec": {"controllerName": CONTROLLER},
+    });
+    [
+        (ObjectKey::new(resources::INGRESS_CLASSES, "", CLASS), for_ingresses),
+        (ObjectKey::new(GATEWAY_CLASSES, "", CLASS), for_gateways),
+    ]
+}
+
+/// Makes an object, or replaces the one whose version it has.
+async fn write(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<(), Status> {
+    let (user, target) = (User::system("bootstrap"), pipeline.target(key)?);
+    let options = WriteOptions { manager: IMAGE_MANAGER.to_owned(), ..WriteOptions::default() };
+    let written = if object::uid(&object).is_empty() {
+        pipeline.create(&user, &Target { name: "", ..target }, object.into(), &options).await
+    } else {
+        pipeline.update(&user, &target, object.into(), &options).await
+    };
+    match written {
+        Err(status) if status.reason != "AlreadyExists" => Err(status),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn edition(number: &str) -> Value {
+        json!({"metadata": {"annotations": {NUMBER: number}}, "spec": {"of": number}})
+    }
+
+    fn stored(written: Option<Value>, generation: i64) -> Option<Value> {
+        let mut object = written.expect("something is written");
+        object["metadata"]["generation"] = generation.into();
+        Some(object)
+    }
+
+    #[test]
+    fn a_newer_image_renews_a_definition_that_nobody_else_has_written() {
+        let first = stored(due(edition("1"), None), 1);
+        assert_eq!(due(edition("1"), first.clone()), None);
+        let second = stored(due(edition("2"), first), 2);
+        assert_eq!(second.as_ref().map(|it| &it["spec"]), Some(&json!({"of": "2"})));
+        assert_eq!(due(edition("1"), second.clone()), None, "an older image leads again");
+        assert!(due(edition("3"), second.clone()).is_some());
+        assert_eq!(due(edition("3"), stored(second, 3)), None, "a user has changed it");
+        assert_eq!(due(edition("3"), Some(json!({"metadata": {"generation": 1}}))), None);
+    }
+
+    #[test]
+    fn no_shipped_definition_has_an_expression() {
+        assert!(DEFINITIONS.iter().all(|file| !file.contains("x-kubernetes-validations")));
+        assert!(is_needed_by(&json!({"apiVersion": "gateway.networking.k8s.io/v1"})));
+        assert!(!is_needed_by(&json!({"apiVersion": "apps/v1"})));
+    }
+}

@@ -1,0 +1,207 @@
+//! Custom objects from one version into another.
+//!
+//! A request is decided in the version that it names. What the store has may be of any version that was ever the stored one, and
+//! older than the schema; it is brought up to date on its way out, and into the stored version on its way in. Versions differ by their
+//! `apiVersion` alone, or as a webhook says (`ConversionReview` of `apiextensions.k8s.io`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use podium_store::Record;
+use podium_types::{Resource, canonical, crd, object, validation};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use crate::host_traits;
+use crate::registry::RegisteredCrd;
+use crate::status::Status;
+use crate::webhook_client::{CallLimits, WebhookClient, WebhookTarget};
+
+/// As long as Kubernetes waits.
+const TIME: Duration = Duration::from_secs(30);
+/// What is read at a time, and sent to a webhook in one review; the object that goes beyond it is still part of it.
+const BATCH_BYTES: usize = 1 << 20;
+/// An answer may be four times what was asked, and this much more.
+const ANSWER_SLACK_BYTES: usize = 1 << 20;
+
+/// Brings the objects of one kind into one version. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Converter {
+    pub(crate) kind: Arc<RegisteredCrd>,
+    pub(crate) into: Arc<Resource>,
+    pub(crate) callbacks: Arc<dyn WebhookClient>,
+}
+
+/// Whether a record holds its object just as a resource serves it. All that was written since the definition last changed has gone
+/// through the schema that there is now.
+pub(crate) fn is_current(resource: &Resource, record: &Record) -> bool {
+    resource.definition.custom.as_ref().is_none_or(|version| {
+        let said = record.value.strip_prefix(br#"{"apiVersion":""#);
+        let rest = said.and_then(|it| it.strip_prefix(resource.kind.api_version().as_bytes()));
+        record.mod_revision.0 > version.revision && rest.is_some_and(|it| it.starts_with(b"\""))
+    })
+}
+
+impl Converter {
+    /// Puts in the place of each record one that holds its object as it is served.
+    pub(crate) async fn records(&self, records: &mut [Arc<Record>]) -> Result<(), Status> {
+        let old = records.iter_mut().filter(|record| !is_current(&self.into, record));
+        let mut old = old.collect::<Vec<_>>().into_iter();
+        loop {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while bytes < BATCH_BYTES
+                && let Some(record) = old.next()
+            {
+                bytes += record.value.len();
+                batch.push(record);
+            }
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let mut objects: Vec<Value> = batch.iter().map(|record| self.read(record)).collect();
+            self.objects(&mut objects).await?;
+            for (record, mut object) in batch.into_iter().zip(objects) {
+                object::set_resource_version(&mut object, None);
+                let value = Bytes::from(canonical::encode(&object));
+                // Most changes of a definition change no object, and the store's bytes take no more memory.
+                if value != record.value {
+                    *record = Arc::new(Record { value, ..Record::clone(record) });
+                }
+            }
+        }
+    }
+
+    /// The object in the version in which it was stored, as that is now.
+    fn read(&self, record: &Record) -> Value {
+        let mut object: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        if let Some(version) = self.kind.version(api_version(&object)) {
+            fit(version, &mut object);
+        }
+        object::set_resource_version(&mut object, Some(record.mod_revision.0));
+        object
+    }
+
+    /// Converts those that are of another version.
+    pub(crate) async fn objects(&self, objects: &mut [Value]) -> Result<(), Status> {
+        let wanted = self.into.kind.api_version();
+        let mut others: Vec<&mut Value> =
+            objects.iter_mut().filter(|object| api_version(object) != wanted).collect();
+        let Some(first) = others.first() else { return Ok(()) };
+        let from = format!("{}, Kind={}", api_version(first), self.into.kind.name);
+        let owners: Vec<_> =
+            others.iter_mut().map(|it| object::metadata_mut(it).remove("managedFields")).collect();
+        if let Some(webhook) =
+            self.into.definition.custom.as_ref().and_then(|it| it.webhook.as_ref())
+        {
+            let asked = self.ask(webhook, &mut others).await;
+            asked.map_err(|why| {
+                Status::internal(format!("conversion webhook for {from} failed: {why}"))
+            })?;
+        }
+        for (object, owners) in others.into_iter().zip(owners) {
+            object::map_of(object).insert("apiVersion".to_owned(), wanted.into());
+            crd::prune(&self.into.definition, object);
+            object::set_metadata(object, "managedFields", owners.map(|it| relabel(it, wanted)));
+        }
+        Ok(())
+    }
+
+    async fn ask(&self, webhook: &Value, objects: &mut [&mut Value]) -> Result<(), String> {
+        let wanted = self.into.kind.api_version();
+        let known = object::list_at(webhook, &["conversionReviewVersions"]).iter();
+        let version = known.filter_map(Value::as_str).find(|it| matches!(*it, "v1" | "v1beta1"));
+        let version = version.ok_or("it speaks no version of ConversionReview that we do")?;
+        let text = json!(objects).to_string();
+        let digest: [u8; 32] =
+            Sha256::new_with_prefix(wanted).chain_update(&text).finalize().into();
+        let uid =
+            host_traits::uid(digest.iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte)));
+        let review = format!(
+            r#"{{"apiVersion":"apiextensions.k8s.io/{version}","kind":"ConversionReview","request":{{"uid":"{uid}","desiredAPIVersion":"{wanted}","objects":{text}}}}}"#
+        );
+        let patience =
+            CallLimits { time: TIME, answer_bytes: 4 * review.len() + ANSWER_SLACK_BYTES };
+        let callee = WebhookTarget::of(&webhook["clientConfig"]);
+        let answer = self.callbacks.post(&callee, review.into(), patience).await;
+        let converted = converted(&answer.map_err(|error| error.to_string())?, &uid)?;
+        if converted.len() != objects.len() {
+            return Err(format!(
+                "returned {} objects, expected {}",
+                converted.len(),
+                objects.len()
+            ));
+        }
+        for (at, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
+            let taken = take(object, converted, wanted);
+            taken.map_err(|why| format!("returned invalid object at index {at}: {why}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Drops what a version does not know, and sets its defaults.
+pub(crate) fn fit(version: &Resource, object: &mut Value) {
+    crd::prune(&version.definition, object);
+    version.rules().set_defaults(object);
+}
+
+pub(crate) fn api_version(object: &Value) -> &str {
+    object::str_at(object, &["apiVersion"]).unwrap_or_default()
+}
+
+/// The objects of a webhook's answer.
+fn converted(answer: &[u8], uid: &str) -> Result<Vec<Value>, String> {
+    let mut review: Value = serde_json::from_slice(answer).map_err(|error| error.to_string())?;
+    let text = |path: &[&str]| object::str_at(&review, path).unwrap_or_default();
+    if text(&["response", "uid"]) != uid {
+        return Err(format!("expected response.uid={uid:?}, got {:?}", text(&["response", "uid"])));
+    }
+    match (text(&["response", "result", "status"]), text(&["response", "result", "message"])) {
+        ("Success", _) => {}
+        (status, "") => {
+            return Err(format!("response.result.status was {status:?}, not \"Success\""));
+        }
+        (_, message) => return Err(message.to_owned()),
+    }
+    match review.pointer_mut("/response/convertedObjects").map(Value::take) {
+        Some(Value::Array(objects)) => Ok(objects),
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// Makes an object what a webhook has made of it. Of its metadata only labels and annotations are the webhook's to say.
+fn take(object: &mut Value, mut converted: Value, wanted: &str) -> Result<(), String> {
+    if api_version(&converted) != wanted {
+        return Err(format!(
+            "invalid groupVersion (expected {wanted}, received {})",
+            api_version(&converted)
+        ));
+    }
+    let same: [&[&str]; 4] =
+        [&["kind"], &["metadata", "name"], &["metadata", "namespace"], &["metadata", "uid"]];
+    for path in same {
+        let text = |object| object::str_at(object, path).unwrap_or_default();
+        let (before, after) = (text(object), text(&converted));
+        if before != after {
+            return Err(format!("must have the same {}: {before} != {after}", path.join(".")));
+        }
+    }
+    if let Some(cause) = validation::marks(&converted).first() {
+        return Err(format!("{}: {}", cause.field, cause.message));
+    }
+    for field in ["labels", "annotations"] {
+        let said = object::metadata_mut(&mut converted).remove(field);
+        object::set_metadata(object, field, said.filter(|it| !it.is_null()));
+    }
+    object::map_of(&mut converted).insert("metadata".to_owned(), object["metadata"].take());
+    *object = converted;
+    Ok(())
+}
+
+/// Who owns a field owns the one of the same path in another version.
+fn relabel(mut owners: Value, api_version: &str) -> Value {
+    let entries = owners.as_array_mut().into_iter().flatten();
+    entries.filter_map(|entry| entry.get_mut("apiVersion")).for_each(|it| *it = api_version.into());
+    owners
+}

@@ -1,0 +1,109 @@
+//! What was read of records, for as long as they are the same.
+//!
+//! Pure as far as anybody can see: what is remembered is what would be read again.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use podium_store::Record;
+
+/// More places than this are in use at once in no cluster that the store holds. Should there be more, all are read anew.
+const PLACES_MAX: usize = 4096;
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct DecodeCache<Text>(Mutex<BTreeMap<String, CacheEntry<Text>>>);
+
+#[derive(Debug)]
+struct CacheEntry<Text> {
+    records: Arc<[Arc<Record>]>,
+    text: Arc<Text>,
+}
+
+impl<Text> Clone for CacheEntry<Text> {
+    fn clone(&self) -> Self {
+        Self { records: Arc::clone(&self.records), text: Arc::clone(&self.text) }
+    }
+}
+
+impl<Text> Default for DecodeCache<Text> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<Text> DecodeCache<Text> {
+    /// What stands in the records of a place: as it was read the last time, if they are the same.
+    pub(crate) fn recall<'a, Records: Iterator<Item = &'a Arc<Record>>>(
+        &self,
+        place: &str,
+        records: impl Fn() -> Records,
+        read: impl FnOnce(&[Arc<Record>]) -> Text,
+    ) -> Arc<Text> {
+        let places = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = places().get(place).cloned();
+        // A record is never changed, only replaced.
+        let is_same = |known: &CacheEntry<Text>| {
+            records().map(Arc::as_ptr).eq(known.records.iter().map(Arc::as_ptr))
+        };
+        if let Some(known) = known.filter(is_same) {
+            return known.text;
+        }
+        let records: Arc<[Arc<Record>]> = records().cloned().collect();
+        let text = Arc::new(read(&records));
+        let remembered = CacheEntry { records, text: Arc::clone(&text) };
+        let mut places = places();
+        if remembered.records.is_empty() {
+            places.remove(place);
+            return text;
+        }
+        if places.len() >= PLACES_MAX {
+            places.clear();
+        }
+        places.insert(place.to_owned(), remembered);
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use podium_store::Revision;
+
+    use super::*;
+
+    fn record(value: &'static str) -> Arc<Record> {
+        let revision = Revision(1);
+        Arc::new(Record {
+            key: "k".into(),
+            value: value.into(),
+            create_revision: revision,
+            mod_revision: revision,
+            version: 1,
+        })
+    }
+
+    #[test]
+    fn a_record_is_read_again_only_when_it_was_replaced() {
+        let (memory, read) = (DecodeCache::default(), Cell::new(0));
+        let look = |records: &[Arc<Record>]| {
+            let text = memory.recall(
+                "here",
+                || records.iter(),
+                |records| {
+                    read.set(read.get() + 1);
+                    records.iter().map(|it| it.value[0] as char).collect::<String>()
+                },
+            );
+            (String::clone(&text), read.get())
+        };
+        let (a, b) = (record("a"), record("b"));
+        let all = [a.clone(), b];
+        assert_eq!(look(&all), ("ab".to_owned(), 1));
+        assert_eq!(look(&all), ("ab".to_owned(), 1));
+        assert_eq!(look(&[a.clone(), record("c")]), ("ac".to_owned(), 2));
+        assert_eq!(look(&[a]), ("a".to_owned(), 3));
+        assert_eq!(look(&[]), (String::new(), 4));
+    }
+}

@@ -1,0 +1,109 @@
+//! What a server has, as it said when it was last asked.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use super::proxy::PATIENCE;
+use super::{Aggregator, Registration};
+use crate::authentication::{MASTERS, User};
+
+/// See the module.
+#[derive(Debug, Clone, Default)]
+pub(super) struct DiscoveryCache {
+    rows: Arc<[ApiResource]>,
+    /// Whether it has an OpenAPI document of version 3.
+    pub(super) has_document: bool,
+    /// Whether it answered when it was last asked.
+    pub(super) is_fresh: bool,
+}
+
+/// A resource or a part of one, in the list that every server gives of a group-version.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct ApiResource {
+    name: String,
+    singular_name: String,
+    namespaced: bool,
+    group: Option<String>,
+    version: Option<String>,
+    kind: String,
+    verbs: Option<Vec<String>>,
+    short_names: Option<Vec<String>>,
+    categories: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+struct List {
+    resources: Option<Vec<ApiResource>>,
+}
+
+#[derive(Deserialize)]
+struct Documents {
+    paths: BTreeMap<String, IgnoredAny>,
+}
+
+/// As whom Kubernetes asks: servers let that group in without asking back.
+fn user() -> User {
+    User::authenticated("system:kube-aggregator", [MASTERS.to_owned()])
+}
+
+impl Aggregator {
+    /// Asks a server what it has.
+    pub(super) async fn list(&self, server: &Registration) -> Result<DiscoveryCache, String> {
+        let list: List =
+            match self.get(server, &user(), &format!("/{}", server.path()), PATIENCE).await {
+                // It serves all the same, and clients ask it themselves what it has.
+                Err(why) if why == super::proxy::TOO_LARGE => return Ok(DiscoveryCache::default()),
+                list => list?,
+            };
+        let rows = list.resources.unwrap_or_default().into();
+        Ok(DiscoveryCache { rows, has_document: self.has_document(server).await, is_fresh: true })
+    }
+
+    async fn has_document(&self, server: &Registration) -> bool {
+        let documents = self.get::<Documents>(server, &user(), "/openapi/v3", PATIENCE).await;
+        documents.is_ok_and(|documents| documents.paths.contains_key(&server.path()))
+    }
+}
+
+impl DiscoveryCache {
+    /// Its resources as aggregated discovery has them: each with its parts.
+    pub(super) fn resources(&self, server: &Registration) -> Vec<Value> {
+        let mut all = BTreeMap::new();
+        for row in self.rows.iter() {
+            let (name, part) = row.name.split_once('/').unwrap_or((&row.name, ""));
+            // Metrics are parts of resources that are not listed themselves.
+            let resource = all.entry(name).or_insert_with(|| {
+                let scope = if row.namespaced { "Namespaced" } else { "Cluster" };
+                let kind = json!({"group": "", "version": "", "kind": ""});
+                json!({"resource": name, "scope": scope, "responseKind": kind, "singularResource": "", "verbs": []})
+            });
+            let kind = json!({
+                "group": row.group.as_ref().unwrap_or(&server.group),
+                "version": row.version.as_ref().unwrap_or(&server.version),
+                "kind": row.kind,
+            });
+            let verbs = json!(row.verbs.as_deref().unwrap_or_default());
+            if part.is_empty() {
+                (resource["responseKind"], resource["verbs"]) = (kind, verbs);
+                resource["singularResource"] = json!(row.singular_name);
+                for (field, list) in
+                    [("shortNames", &row.short_names), ("categories", &row.categories)]
+                {
+                    list.iter().for_each(|list| resource[field] = json!(list));
+                }
+                continue;
+            }
+            let part = json!({"subresource": part, "responseKind": kind, "verbs": verbs});
+            match &mut resource["subresources"] {
+                Value::Array(parts) => parts.push(part),
+                none => *none = json!([part]),
+            }
+        }
+        all.into_values().collect()
+    }
+}

@@ -1,0 +1,201 @@
+//! Requests on their way to a registered server: those of clients, and this server's own.
+
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::task::{self, Poll};
+use std::time::Duration;
+
+use http::Request;
+use http::header::LOCATION;
+use hyper::body::Incoming;
+use podium_limits::{Quota, QuotaLimits, QuotaPermit};
+use podium_types::schema::decoded_size;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::time::timeout;
+
+use crate::authentication::{MASTERS, User};
+use crate::authorization::Subject;
+use crate::http::streams::proxy::exchange::{self, ProxyRoute};
+use crate::http::{Reply, RequestContext, Server, request_body};
+use crate::request_info::{Object, RequestInfo};
+use crate::status::Status;
+use crate::streams::{Connection, Reader};
+use crate::webhook_client::{CallError, CallLimits, ServerLocation, TlsOptions, WebhookRequest};
+
+use super::{Aggregator, Registration, ambiguity, identity};
+
+/// Each request that is passed on has one. With those to webhooks they are fewer than a machine takes from another, so the store
+/// keeps its own.
+const CONNECTIONS: QuotaLimits = QuotaLimits { all: 56, each: 40 };
+/// More for discovery and OpenAPI, which everybody may ask for, and for administrators.
+const OF_DOCUMENTS: QuotaLimits = QuotaLimits { all: 16, each: 8 };
+const OF_ADMINISTRATORS: QuotaLimits = QuotaLimits { all: 24, each: 16 };
+/// What is said of an answer that this server does not read.
+pub(super) const TOO_LARGE: &str = "the answer is too large";
+/// For a connection, and for a server to say what it has; Kubernetes has as much.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// Until any other answer begins; Kubernetes waits as long. One that has begun may go on for ever.
+const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+/// Of an answer that this server reads itself: a metric of some thousand pods, or a catalogue of ten thousand metrics.
+const ANSWER_BYTES: usize = 2 << 20;
+/// Of what is wrong with an answer: it may quote the answer, and gets into conditions.
+const COMPLAINT_CHARS: usize = 300;
+
+/// Places of requests that are passed on, by their users. Nobody takes those of another class.
+pub(super) struct Connections {
+    usual: Quota<String>,
+    of_documents: Quota<String>,
+    of_administrators: Quota<String>,
+}
+
+impl Connections {
+    pub(super) fn new() -> Self {
+        let [usual, of_documents, of_administrators] =
+            [CONNECTIONS, OF_DOCUMENTS, OF_ADMINISTRATORS].map(Quota::new);
+        Self { usual, of_documents, of_administrators }
+    }
+
+    fn take(&self, user: &User, asked: &RequestInfo) -> Result<QuotaPermit<String>, Status> {
+        let class = match asked.object.is_none() {
+            _ if user.is_in(MASTERS) => &self.of_administrators,
+            true => &self.of_documents,
+            false => &self.usual,
+        };
+        class.take(user.name.clone(), 1).ok_or_else(Status::busy)
+    }
+}
+
+impl Server {
+    pub(in crate::http) async fn handle_remote(
+        &self,
+        context: &RequestContext<'_>,
+        (aggregator, server): (&Aggregator, &Registration),
+        request: Request<Incoming>,
+    ) -> Result<Reply, Status> {
+        let reached = async {
+            let asked = context.asked;
+            ambiguity::refuse(context.method, context.path, asked)?;
+            aggregator.authorize(context, server).await?;
+            let limit = if asked.object.is_none() { PATIENCE } else { ANSWER_LIMIT };
+            let place = aggregator.connections.take(context.user, asked)?;
+            Ok((aggregator.connect(server, place).await?, limit))
+        };
+        let (connection, limit) = match reached.await {
+            Ok(reached) => reached,
+            Err(status) => {
+                let time = self.clients.limits.refused_body;
+                request_body::discard(request.into_body(), context.user, time).await;
+                return Err(status);
+            }
+        };
+        let client = request.extensions().get::<IpAddr>().copied();
+        let way =
+            ProxyRoute { front: String::new(), rest: context.path, client, memory: context.memory };
+        let passed =
+            exchange::relay(connection, &way, request, |it| identity::name(it, context.user));
+        let late = |_| Status::timeout(format!("the APIService {} does not answer", server.name));
+        let reply = timeout(limit, passed).await.map_err(late)??;
+        if reply.status().is_redirection() && reply.headers().contains_key(LOCATION) {
+            // Clients would follow it, with what proves who they are.
+            return Err(exchange::unreachable("it answers with a redirection"));
+        }
+        Ok(reply)
+    }
+}
+
+impl Aggregator {
+    async fn authorize(
+        &self,
+        context: &RequestContext<'_>,
+        server: &Registration,
+    ) -> Result<(), Status> {
+        let RequestInfo { verb, object, .. } = context.asked;
+        let Some(Object { resource, subresource, namespace, name, .. }) = object else {
+            return self.pipeline.authorize(context.user, verb, Subject::Path(context.path)).await;
+        };
+        let resource = &self.pipeline.resource_of(&server.group, resource);
+        let subject = Subject::Object { resource, subresource, namespace, name };
+        self.pipeline.authorize(context.user, verb, subject).await
+    }
+
+    /// TLS with a pod of the server, for one request.
+    async fn connect(
+        &self,
+        server: &Registration,
+        place: QuotaPermit<String>,
+    ) -> Result<Connection, Status> {
+        if !server.is_available {
+            return Err(Status::service_unavailable(format!(
+                "the server is currently unable to handle the request: the APIService {} is not available",
+                server.name
+            )));
+        }
+        let manners = self.manners(server).map_err(exchange::unreachable)?;
+        let opened = self.pipeline.outside().callbacks.connect(&server.callee, &manners, PATIENCE);
+        let Connection { reader, writer } =
+            opened.await.map_err(|error| exchange::unreachable(complaint(error)))?;
+        Ok(Connection { reader: Box::pin(PermitReader { reader, _place: place }), writer })
+    }
+
+    fn manners(&self, server: &Registration) -> Result<TlsOptions, String> {
+        let front = self.front.get().ok_or("the front proxy has no certificate yet")?;
+        Ok(TlsOptions {
+            certificate: Some(front.certificate()?),
+            trusts_anybody: server.trusts_anybody,
+        })
+    }
+
+    /// What a server answers to a GET of a user in so much time; the error is a sentence.
+    pub(super) async fn get<T: DeserializeOwned>(
+        &self,
+        server: &Registration,
+        user: &User,
+        asked: &str,
+        time: Duration,
+    ) -> Result<T, String> {
+        let mut callee = server.callee.clone();
+        if let ServerLocation::Service { path, .. } = &mut callee.place {
+            asked.clone_into(path);
+        }
+        let mut call =
+            WebhookRequest { manners: self.manners(server)?, ..WebhookRequest::default() };
+        identity::name(&mut call.headers, user).map_err(|status| status.message)?;
+        let patience = CallLimits { time, answer_bytes: ANSWER_BYTES };
+        let body = self.pipeline.outside().callbacks.send(&callee, call, patience).await;
+        let body = body.map_err(complaint)?;
+        if decoded_size::of_json(&body) > decoded_size::BYTES_MAX {
+            return Err(TOO_LARGE.to_owned());
+        }
+        serde_json::from_slice(&body).map_err(|error| {
+            format!("the answer cannot be read: {error}").chars().take(COMPLAINT_CHARS).collect()
+        })
+    }
+}
+
+/// What went wrong, without the words that are for webhooks.
+fn complaint(error: CallError) -> String {
+    match error {
+        CallError::Unreachable(why) => why,
+        CallError::TooSlow(time) => format!("no answer within {time:?}"),
+        CallError::TooLarge(_) => TOO_LARGE.to_owned(),
+        other => other.to_string(),
+    }
+}
+
+/// What a server says, on a connection that has its place for as long as this is read.
+struct PermitReader {
+    reader: Reader,
+    _place: QuotaPermit<String>,
+}
+
+impl AsyncRead for PermitReader {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut task::Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.reader.as_mut().poll_read(context, buffer)
+    }
+}

@@ -1,0 +1,107 @@
+//! Requests as the audit log sees them: from outside of all that answers them, so those that are refused early are there too.
+
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, USER_AGENT};
+use http::uri::PathAndQuery;
+use http::{HeaderValue, Request, StatusCode};
+use http_body_util::BodyExt as _;
+use hyper::body::{Frame, SizeHint};
+use serde_json::Value;
+
+use crate::audit::{AuditContext, Origin};
+use crate::authentication::User;
+
+use super::Server;
+use super::connection::identity::Authenticator;
+use super::content::body;
+use super::response::{Body, Reply};
+use crate::request_info::RequestInfo;
+
+/// Begins to follow a request, if it is to be written down. There is no user where what it shows proves nothing.
+pub(super) fn begin<Content>(
+    server: &Server,
+    request: &Request<Content>,
+    asked: &RequestInfo,
+    user: Option<&User>,
+) -> Option<Box<AuditContext>> {
+    let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok());
+    let origin = Origin {
+        user,
+        // Not what headers say of it: anybody can write those.
+        address: request.extensions().get::<IpAddr>().copied(),
+        uri: request.uri().path_and_query().map_or("", PathAndQuery::as_str),
+        agent: agent.unwrap_or_default(),
+    };
+    server.auditor.witness(&origin, asked)
+}
+
+/// Has the witness stay with the answer for as long as that matters.
+pub(super) fn end(
+    mut witness: Box<AuditContext>,
+    mut reply: Reply,
+    guest: &Authenticator,
+) -> Reply {
+    if let Ok(id) = HeaderValue::from_str(witness.id()) {
+        reply.headers_mut().insert("audit-id", id);
+    }
+    if !witness.answered(reply.status().as_u16()) {
+        return reply;
+    }
+    if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
+        guest.end_with(witness);
+        return reply;
+    }
+    if reply.headers().contains_key(CONTENT_ENCODING) {
+        // Only large ones are packed.
+        witness.miss_answer();
+    }
+    let is_yaml = reply.headers().get(CONTENT_TYPE).is_some_and(|it| it == "application/yaml");
+    reply.map(|body| AuditedBody { body, is_yaml, witness }.boxed_unsync())
+}
+
+/// The body of an answer, with who sees it go by.
+struct AuditedBody {
+    body: Body,
+    is_yaml: bool,
+    witness: Box<AuditContext>,
+}
+
+impl hyper::body::Body for AuditedBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+        let this = self.get_mut();
+        let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
+        if let Some(piece) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
+            this.witness.see(piece);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for AuditedBody {
+    fn drop(&mut self) {
+        let is_yaml = self.is_yaml;
+        self.witness.read_answer(|seen| match is_yaml {
+            true => body::lenient_yaml(seen),
+            false => serde_json::from_slice::<Value>(seen).ok(),
+        });
+    }
+}

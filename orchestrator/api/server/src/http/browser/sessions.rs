@@ -1,0 +1,105 @@
+//! Who gets a pass ([`crate::authentication::dashboard_session`]), which requests it is good for, and how their answers end with it.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::select;
+use http::header::{CACHE_CONTROL, UPGRADE};
+use http::{HeaderMap, HeaderValue, Method, Request};
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use hyper::body::{Body as _, Incoming};
+use jiff::SignedDuration;
+use podium_types::kind::resources;
+use podium_types::time::print_time;
+use serde_json::json;
+
+use crate::authentication::revocation::deleted_user;
+use crate::authentication::{User, dashboard_session, person};
+use crate::http::Server;
+use crate::http::response::{self, Reply};
+use crate::http::route::Route;
+use crate::query::Query;
+use crate::status::Status;
+
+use super::Requester;
+
+/// `POST`, with `seconds` in the query or without.
+pub(super) const PATH: &str = "/page/pass";
+
+impl Server {
+    /// It gives nobody more than they have, so no role is asked. But it would outlive the token, or the right to be another, that it was
+    /// given for: so it is for certificates alone.
+    pub(super) fn give_pass(
+        &self,
+        request: &Request<Incoming>,
+        Requester { user, is_certified, .. }: Requester<'_>,
+    ) -> Result<Reply, Status> {
+        if user.is_anonymous() || !person::is_on_record(user, &self.pipeline.store().local()) {
+            return Err(Status::unauthorized());
+        }
+        if request.method() != Method::POST {
+            return Err(Status::method_not_allowed_on_path());
+        }
+        if !is_certified || user.is_cluster() || impersonates(request.headers()) {
+            return Err(Status::not_allowed(
+                "a pass is given for a user's own certificate; who has a token signs in to the page with that",
+            ));
+        }
+        let query = Query::parse(request.uri().query().unwrap_or_default());
+        let seconds = query.number("seconds")?.unwrap_or(dashboard_session::DEFAULT_SECONDS);
+        if !(1..=dashboard_session::SECONDS_MAX).contains(&seconds) {
+            let most = dashboard_session::SECONDS_MAX;
+            return Err(Status::bad_request(format!("seconds: a pass lasts from 1 to {most}")));
+        }
+        let keys = self.pipeline.token_keys().ok_or_else(|| {
+            Status::service_unavailable(
+                "this cluster gives no tokens until all its nodes know them",
+            )
+        })?;
+        let end = self.pipeline.now().wall.checked_add(SignedDuration::from_secs(seconds.into()));
+        let end = end.map_err(Status::internal)?;
+        let named = person::for_pass(user, &self.pipeline.store().local());
+        let text =
+            dashboard_session::give(&keys, &named, end.as_second()).map_err(Status::internal)?;
+        let mut given =
+            response::json(&json!({"pass": text, "user": user.name, "ends": print_time(end)}));
+        given.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        Ok(given)
+    }
+
+    /// Whether a pass is good for a request. A WebSocket would go on behind its answer, where nothing ends it.
+    pub(super) fn is_for_a_pass(&self, request: &Request<Incoming>) -> bool {
+        if impersonates(request.headers()) || request.headers().contains_key(UPGRADE) {
+            return false;
+        }
+        let method = request.method();
+        match Route::parse(&self.pipeline.resources(), request.uri().path()) {
+            Route::Resource(path) if path.resource.names == resources::SELF_SUBJECT_REVIEWS => {
+                method == Method::POST
+            }
+            Route::Resource(path) => {
+                let part = path.subresource.as_ref().map_or("", |part| part.name);
+                method == Method::GET && dashboard_session::reads(&path.resource.names, part)
+            }
+            // Which kinds there are.
+            Route::GroupVersion(..) => method == Method::GET,
+            _ => false,
+        }
+    }
+
+    /// An answer that goes on, until the second at which a pass ends, or until its person is removed.
+    pub(super) fn while_pass_counts(&self, reply: Reply, user: &User, end: i64) -> Reply {
+        if reply.body().size_hint().exact().is_some() {
+            return reply;
+        }
+        let left = end.saturating_sub(self.pipeline.now().wall.as_second());
+        let left = Duration::from_secs(left.try_into().unwrap_or_default());
+        let removed = deleted_user::of(user, self.pipeline.store());
+        let over = select(Box::pin(tokio::time::sleep(left)), removed);
+        reply.map(|body| StreamBody::new(BodyStream::new(body).take_until(over)).boxed_unsync())
+    }
+}
+
+fn impersonates(headers: &HeaderMap) -> bool {
+    headers.keys().any(|name| name.as_str().starts_with("impersonate-"))
+}

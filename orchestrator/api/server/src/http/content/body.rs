@@ -1,0 +1,195 @@
+//! What the bodies of requests say.
+
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, Method};
+use podium_types::Kind;
+use podium_types::schema::{ProtobufError, decoded_size, read_protobuf};
+use serde::de::IgnoredAny;
+use serde_json::Value;
+use serde_saphyr::options::DuplicateKeyPolicy;
+
+use crate::http::RequestContext;
+use crate::http::connection::limits::BODY_BYTES;
+use crate::patch::Patch;
+use crate::pipeline::{FieldValidation, Input};
+use crate::status::Status;
+
+const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
+const OBJECTS: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
+const CUSTOM_OBJECTS: &str = "application/json, application/yaml";
+const PATCHES: &str = "application/json-patch+json, application/merge-patch+json, application/strategic-merge-patch+json, application/apply-patch+yaml";
+const CUSTOM_PATCHES: &str =
+    "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
+const APPLIED: &str = "application/apply-patch+yaml";
+
+/// The media type of the body, without parameters; empty if there is none.
+fn media_type(headers: &HeaderMap) -> String {
+    let text = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
+/// The object of a kind in a body. Without a content type it is JSON.
+pub(in crate::http) fn input(
+    headers: &HeaderMap,
+    kind: &Kind,
+    body: Bytes,
+) -> Result<Input, Status> {
+    match media_type(headers).as_str() {
+        "" | "application/json" => Ok(Input::Json(body)),
+        "application/yaml" | "application/x-yaml" => Ok(Input::Object(yaml(&body)?)),
+        PROTOBUF if kind.schema.has_protobuf() => Ok(Input::Object(protobuf(kind, &body)?)),
+        PROTOBUF => Err(Status::unsupported_media_type(CUSTOM_OBJECTS)),
+        _ => Err(Status::unsupported_media_type(OBJECTS)),
+    }
+}
+
+/// The options in the body of a DELETE; null without a body.
+pub(in crate::http) fn options(headers: &HeaderMap, body: &Bytes) -> Result<Value, Status> {
+    if body.is_empty() {
+        return Ok(Value::Null);
+    }
+    match media_type(headers).as_str() {
+        "" | "application/json" => json(body),
+        "application/yaml" | "application/x-yaml" => yaml(body),
+        PROTOBUF => protobuf(&Kind::machinery("DeleteOptions"), body),
+        _ => Err(Status::unsupported_media_type(OBJECTS)),
+    }
+}
+
+/// The patch in a body. `strategic`: whether the kind knows such; custom ones do not.
+pub(in crate::http) fn patch(
+    headers: &HeaderMap,
+    body: &Bytes,
+    strategic: bool,
+) -> Result<Patch, Status> {
+    let patch = match media_type(headers).as_str() {
+        "application/json-patch+json" => Patch::json(json(body)?),
+        "application/merge-patch+json" => Patch::merge(json_or_yaml(body)?),
+        "application/strategic-merge-patch+json" if strategic => {
+            Patch::strategic(json_or_yaml(body)?)
+        }
+        _ if strategic => return Err(Status::unsupported_media_type(PATCHES)),
+        _ => return Err(Status::unsupported_media_type(CUSTOM_PATCHES)),
+    };
+    patch.map_err(|error| Status::bad_request(error.to_string()))
+}
+
+/// Whether the body is an object to be applied.
+pub(in crate::http) fn is_applied(headers: &HeaderMap) -> bool {
+    media_type(headers) == APPLIED
+}
+
+/// The object to be applied in a body, which may be JSON: that is YAML too. A field that YAML has twice is an error, or a warning.
+pub(in crate::http) fn applied(
+    body: &Bytes,
+    validation: FieldValidation,
+) -> Result<(Input, Option<String>), Status> {
+    if serde_json::from_slice::<IgnoredAny>(body).is_ok() {
+        return Ok((Input::Json(body.clone()), None));
+    }
+    let refused = match yaml(body) {
+        Ok(object) => return Ok((Input::Object(object), None)),
+        Err(refused) => refused,
+    };
+    let Some(object) = lenient_yaml(body) else { return Err(refused) };
+    match validation {
+        FieldValidation::Strict => {
+            let why = refused.message;
+            Err(Status::bad_request(format!("error strict decoding patch: {why}")))
+        }
+        FieldValidation::Warn => Ok((Input::Object(object), Some(refused.message))),
+        FieldValidation::Ignore => Ok((Input::Object(object), None)),
+    }
+}
+
+/// Whatever a body says, for the audit log: an object of the kind, a patch, or options.
+pub(in crate::http) fn any(
+    context: &RequestContext<'_>,
+    kind: &Kind,
+    body: &Bytes,
+) -> Option<Value> {
+    let said = match media_type(context.headers).as_str() {
+        _ if *context.method == Method::DELETE => options(context.headers, body).ok(),
+        PROTOBUF if kind.schema.has_protobuf() => protobuf(kind, body).ok(),
+        _ => json(body).ok().or_else(|| lenient_yaml(body)),
+    };
+    said.filter(|said| said.is_object() || said.is_array())
+}
+
+/// YAML that may have a field twice.
+pub(in crate::http) fn lenient_yaml(body: &Bytes) -> Option<Value> {
+    serde_saphyr::from_slice_with_options(body, yaml_options(DuplicateKeyPolicy::LastWins)).ok()
+}
+
+/// The documents of a YAML stream; none if it is malformed.
+pub(in crate::http) fn yaml_documents(text: &str) -> Vec<Value> {
+    let options = yaml_options(DuplicateKeyPolicy::LastWins);
+    serde_saphyr::from_multiple_with_options(text, options).unwrap_or_default()
+}
+
+fn json(body: &Bytes) -> Result<Value, Status> {
+    serde_json::from_slice(body).map_err(|error| {
+        Status::bad_request(format!("error decoding the body of the request: {error}"))
+    })
+}
+
+fn protobuf(kind: &Kind, body: &Bytes) -> Result<Value, Status> {
+    read_protobuf(kind, body).map_err(|error: ProtobufError| {
+        Status::bad_request(format!("error decoding the body of the request: {error}"))
+    })
+}
+
+/// Clients may write patches in YAML.
+fn json_or_yaml(body: &Bytes) -> Result<Value, Status> {
+    serde_json::from_slice(body).or_else(|_| yaml(body))
+}
+
+/// YAML 1.2: `y` and `on` are texts. Aliases make no more of a body than it could have said without them; at most every second node is a map.
+fn yaml_options(duplicate_keys: DuplicateKeyPolicy) -> serde_saphyr::Options {
+    serde_saphyr::options! {
+        strict_booleans: true,
+        duplicate_keys: duplicate_keys,
+        budget: serde_saphyr::budget! {
+            max_nodes: 2 * decoded_size::BYTES_MAX / decoded_size::MAP_BYTES,
+            max_total_scalar_bytes: BODY_BYTES,
+        },
+    }
+}
+
+fn yaml(body: &Bytes) -> Result<Value, Status> {
+    let options = yaml_options(DuplicateKeyPolicy::Error);
+    serde_saphyr::from_slice_with_options(body, options).map_err(|error| {
+        let why = match error.without_snippet() {
+            // Clients know these words.
+            serde_saphyr::Error::DuplicateMappingKey { key: Some(key), location } => {
+                format!("line {}: key {key:?} already set in map", location.line())
+            }
+            _ => error.to_string(),
+        };
+        Status::bad_request(format!("error decoding the body of the request: {why}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_yaml_and_protobuf_do_not_become_huge_objects() {
+        let aliased =
+            |count| format!("- &a [{}]\n{}", "{a: b},".repeat(1000), "- *a\n".repeat(count));
+        assert!(yaml(&aliased(2).into()).is_ok());
+        assert!(yaml(&aliased(50).into()).is_err());
+
+        // So many empty items of `dryRun`, behind a length of three bytes.
+        let options = |length: u32| {
+            let digits = [length | 0x80, length >> 7 | 0x80, length >> 14].map(|digit| digit as u8);
+            let body =
+                [&b"k8s\0\x12"[..], &digits, &[0x2a, 0].repeat(length as usize / 2)].concat();
+            protobuf(&Kind::machinery("DeleteOptions"), &body.into())
+        };
+        assert!(options(20_000).is_ok());
+        assert!(options(1_000_000).is_err_and(|it| it.message.contains("too many parts")));
+    }
+}

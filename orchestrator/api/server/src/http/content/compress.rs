@@ -1,0 +1,98 @@
+//! Large answers are packed for clients that take them so, as kube-apiserver does it: a long list shrinks to a tenth.
+
+use std::io::{self, Write as _};
+use std::mem::take;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures::stream;
+use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, VARY};
+use http::{HeaderMap, HeaderValue, Response};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Body as _, Bytes, Frame};
+
+use crate::http::connection::clients::MemoryPermit;
+use crate::http::response::{Body, Reply};
+
+/// Kubernetes' limit. Less than this is sent faster than it is packed.
+pub(super) const THRESHOLD_BYTES: usize = 128 * 1024;
+/// What it takes to pack or unpack a stream: a window, and where in it what has been.
+pub(in crate::http) const COMPRESSOR_BYTES: usize = 320 * 1024;
+
+/// Says of an answer that comes in pieces that all together are large. Those that go on for as long as the client wants have no
+/// such mark: an event that waits to be packed is late.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::http) struct LargeResponse;
+
+/// Packs an answer if it is large, the client takes it so, and there is memory for it.
+pub(in crate::http) fn fit(reply: Reply, headers: &HeaderMap, memory: &MemoryPermit) -> Reply {
+    let whole = reply.body().size_hint().exact();
+    let large = reply.extensions().get::<LargeResponse>().is_some()
+        || whole.is_some_and(|bytes| bytes >= THRESHOLD_BYTES as u64);
+    if !large || !takes_gzip(headers) || !memory.grow(COMPRESSOR_BYTES) {
+        return reply;
+    }
+    let (mut parts, body) = reply.into_parts();
+    parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    parts.headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
+    Response::from_parts(parts, packed(body))
+}
+
+/// Whether the client names it, and does not say that it wants none of it.
+pub(in crate::http) fn takes_gzip(headers: &HeaderMap) -> bool {
+    let texts = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
+    texts.flat_map(|text| text.split(',')).any(|entry| {
+        let (name, weight) = entry.split_once(';').unwrap_or((entry, ""));
+        let weight = weight.trim().strip_prefix("q=").map(str::parse::<f32>);
+        name.trim().eq_ignore_ascii_case("gzip") && weight != Some(Ok(0.0))
+    })
+}
+
+fn packed(body: Body) -> Body {
+    // The fastest level, as in Kubernetes: the others save little more of JSON.
+    let packer = GzEncoder::new(Vec::new(), Compression::fast());
+    let pieces = stream::unfold(Some((body, packer)), |packing| async move {
+        let (mut body, mut packer) = packing?;
+        loop {
+            let piece = match body.frame().await {
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => packer.write_all(&data).map(|()| take(packer.get_mut())),
+                    Err(trailers) => return Some((Ok(trailers), Some((body, packer)))),
+                },
+                Some(Err(error)) => return Some((Err(error), None)),
+                None => return Some((packer.finish().map(framed), None)),
+            };
+            match piece {
+                Ok(piece) if piece.is_empty() => {}
+                Ok(piece) => return Some((Ok(framed(piece)), Some((body, packer)))),
+                Err(error) => return Some((Err::<_, io::Error>(error), None)),
+            }
+        }
+    });
+    StreamBody::new(pieces).boxed_unsync()
+}
+
+fn framed(piece: Vec<u8>) -> Frame<Bytes> {
+    Frame::data(piece.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_say_whether_they_take_it() {
+        for (said, expected) in [
+            ("gzip", true),
+            ("deflate, GZIP;q=0.5", true),
+            ("gzip;q=0, identity", false),
+            ("gzip; q=0.0", false),
+            ("deflate, br", false),
+            ("", false),
+        ] {
+            let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, said.parse().expect("a value"))]);
+            assert_eq!(takes_gzip(&headers), expected, "{said}");
+        }
+        assert!(!takes_gzip(&HeaderMap::new()));
+    }
+}

@@ -1,0 +1,157 @@
+//! What form the client wants: the first entry of Accept that there is.
+
+use http::HeaderMap;
+use http::header::ACCEPT;
+
+use crate::status::Status;
+
+/// The forms that an object can be sent in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::http) enum Representation {
+    /// As it is.
+    Whole,
+    /// Rows for people.
+    Table,
+    /// Its metadata.
+    Metadata,
+}
+
+/// How bytes are made of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::http) enum Encoding {
+    Json,
+    Yaml,
+}
+
+/// What the client gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::http) struct ResponseFormat {
+    pub(in crate::http) shape: Representation,
+    pub(in crate::http) encoding: Encoding,
+}
+
+const SUPPORTED: &str = "application/json, application/yaml";
+
+/// One entry of an Accept header.
+pub(in crate::http) struct AcceptEntry<'a> {
+    pub(in crate::http) media_type: String,
+    parameters: Vec<(&'a str, &'a str)>,
+}
+
+impl AcceptEntry<'_> {
+    pub(in crate::http) fn parameter(&self, name: &str) -> Option<&str> {
+        self.parameters.iter().find(|(found, _)| *found == name).map(|(_, value)| *value)
+    }
+}
+
+/// The entries of all Accept headers, in order.
+pub(in crate::http) fn accepted(headers: &HeaderMap) -> impl Iterator<Item = AcceptEntry<'_>> {
+    let texts = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    texts.flat_map(|text| text.split(',')).map(|entry| {
+        let mut parts = entry.split(';').map(str::trim);
+        let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
+        let parameters = parts
+            .filter_map(|part| part.split_once('='))
+            .map(|(name, value)| (name.trim(), value.trim().trim_matches('"')));
+        AcceptEntry { media_type, parameters: parameters.collect() }
+    })
+}
+
+/// The form for objects and lists. `has_rows`: they can be a table.
+///
+/// # Errors
+/// 406 if the client takes none.
+pub(in crate::http) fn form(headers: &HeaderMap, has_rows: bool) -> Result<ResponseFormat, Status> {
+    let mut entries = accepted(headers).filter(|entry| !entry.media_type.is_empty()).peekable();
+    if entries.peek().is_none() {
+        return Ok(ResponseFormat { shape: Representation::Whole, encoding: Encoding::Json });
+    }
+    let fits = |form: &ResponseFormat| has_rows || form.shape != Representation::Table;
+    let found = entries.find_map(|entry| supported(&entry).filter(fits));
+    found.ok_or_else(|| Status::not_acceptable(SUPPORTED))
+}
+
+/// The encoding for what has only one shape, as refusals: JSON for whoever takes none.
+pub(in crate::http) fn encoding(headers: &HeaderMap) -> Encoding {
+    accepted(headers).find_map(|entry| encoding_of(&entry)).unwrap_or(Encoding::Json)
+}
+
+/// How the bytes of this entry are made.
+pub(in crate::http) fn encoding_of(entry: &AcceptEntry<'_>) -> Option<Encoding> {
+    match entry.media_type.as_str() {
+        "application/json" | "*/*" | "application/*" => Some(Encoding::Json),
+        "application/yaml" => Some(Encoding::Yaml),
+        _ => None,
+    }
+}
+
+fn supported(entry: &AcceptEntry<'_>) -> Option<ResponseFormat> {
+    let encoding = encoding_of(entry)?;
+    let meta = entry.parameter("g") == Some("meta.k8s.io") && entry.parameter("v") == Some("v1");
+    let shape = match entry.parameter("as") {
+        None => Representation::Whole,
+        Some("Table") if meta => Representation::Table,
+        Some("PartialObjectMetadata" | "PartialObjectMetadataList") if meta => {
+            Representation::Metadata
+        }
+        Some(_) => return None,
+    };
+    Some(ResponseFormat { shape, encoding })
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderMap;
+    use http::header::ACCEPT;
+
+    use super::{Encoding, Representation, ResponseFormat, form};
+
+    fn of(accept: &str) -> Result<ResponseFormat, u16> {
+        let mut headers = HeaderMap::new();
+        headers.insert(ACCEPT, accept.parse().expect("a header"));
+        form(&headers, true).map_err(|status| status.code)
+    }
+
+    #[test]
+    fn the_first_form_that_there_is_wins() {
+        let json = |shape| Ok(ResponseFormat { shape, encoding: Encoding::Json });
+        assert_eq!(
+            form(&HeaderMap::new(), true).map_err(|status| status.code),
+            json(Representation::Whole)
+        );
+        assert_eq!(of("*/*"), json(Representation::Whole));
+        assert_eq!(
+            of("application/vnd.kubernetes.protobuf,application/json"),
+            json(Representation::Whole)
+        );
+        assert_eq!(
+            of(
+                "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json"
+            ),
+            json(Representation::Table)
+        );
+        assert_eq!(
+            of("application/json;as=Table;v=v1beta1;g=meta.k8s.io, application/json"),
+            json(Representation::Whole)
+        );
+        assert_eq!(
+            of("application/json; as=PartialObjectMetadataList; g=meta.k8s.io; v=v1"),
+            json(Representation::Metadata)
+        );
+        let yaml = ResponseFormat { shape: Representation::Whole, encoding: Encoding::Yaml };
+        assert_eq!(of("application/yaml"), Ok(yaml));
+    }
+
+    #[test]
+    fn a_client_that_takes_none_is_told_so() {
+        assert_eq!(of("application/vnd.kubernetes.protobuf"), Err(406));
+        assert_eq!(of("application/json;as=Chart;v=v1;g=meta.k8s.io"), Err(406));
+        let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+        let without_rows = |accept: &str| {
+            let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().expect("a header"))]);
+            form(&headers, false).map(|form| form.shape).map_err(|status| status.code)
+        };
+        assert_eq!(without_rows(table), Err(406));
+        assert_eq!(without_rows(&format!("{table},application/json")), Ok(Representation::Whole));
+    }
+}

@@ -1,0 +1,54 @@
+//! `troubles.podium.dev`: what `podium why` and the page read. They are read as stored objects are, but cannot be watched.
+
+use std::sync::Arc;
+
+use http::Method;
+use podium_types::panic_containment::contain;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+use super::resource::list_options;
+use super::response::{self, Reply};
+use super::route::ResourcePath;
+use super::{RequestContext, Server};
+use crate::status::Status;
+
+/// Looks that are taken at once; others wait in line.
+static LOOKS: Semaphore = Semaphore::const_new(2);
+
+/// Takes a look off the async workers. It keeps its place to its end, also if who asked has gone.
+async fn aside<T: Send + 'static>(
+    look: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let place = LOOKS.acquire().await.map_err(Status::internal)?;
+    let taken = spawn_blocking(move || {
+        let _place = place;
+        contain(crate::panics::COMPONENT, look).map_err(Status::internal)?
+    });
+    taken.await.map_err(Status::internal)?
+}
+
+impl Server {
+    pub(super) async fn troubles(
+        &self,
+        context: &RequestContext<'_>,
+        path: &ResourcePath,
+    ) -> Result<Reply, Status> {
+        if context.method != Method::GET || context.query.flag("watch") {
+            return Err(Status::method_not_allowed_on_path());
+        }
+        let target = path.target();
+        let view = self.view(context, &target)?;
+        if !path.name.is_empty() {
+            let look = self.pipeline.trouble(context.user, &target).await?;
+            let trouble = aside(look).await?;
+            return Ok(view.object(200, Some(&path.resource), &trouble));
+        }
+        let look = self.pipeline.troubles(context.user, &target, &list_options(context)?).await?;
+        let listing = aside(look).await?;
+        let more = listing.remaining.map(|more| format!("{more} more troubles are left out"));
+        let mut reply = view.list(Arc::clone(&path.resource), listing);
+        response::warn(&mut reply, more.as_slice());
+        Ok(reply)
+    }
+}

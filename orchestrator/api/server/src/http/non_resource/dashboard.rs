@@ -1,0 +1,109 @@
+//! The page: the files in `web/`, as they are written. They hold nothing of a cluster, so anybody gets them.
+//!
+//! All that the page shows it asks of the API, as any client does. Who it is there: [`crate::http::browser`].
+
+use std::io::Write as _;
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use http::header::{CONTENT_ENCODING, ETAG, LOCATION};
+use http::{HeaderMap, HeaderValue, Method, Request};
+
+use crate::http::content::{compress, negotiate};
+use crate::http::response::{self, Reply};
+
+const HOME: &str = "/page/";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// A browser asks for all behind the first at once, as a stranger, who may have eight requests under way.
+static FILES: [File; 9] = [
+    File::new("", "text/html; charset=utf-8", include_bytes!("dashboard/index.html")),
+    File::new("page.css", "text/css; charset=utf-8", include_bytes!("dashboard/page.css")),
+    File::new("main.js", SCRIPT, include_bytes!("dashboard/main.js")),
+    File::new("api.js", SCRIPT, include_bytes!("dashboard/api.js")),
+    File::new("kinds.js", SCRIPT, include_bytes!("dashboard/kinds.js")),
+    File::new("draw.js", SCRIPT, include_bytes!("dashboard/draw.js")),
+    File::new("lists.js", SCRIPT, include_bytes!("dashboard/lists.js")),
+    File::new("details.js", SCRIPT, include_bytes!("dashboard/details.js")),
+    File::new("log.js", SCRIPT, include_bytes!("dashboard/log.js")),
+];
+
+/// Nothing comes from elsewhere or goes there, no text becomes markup (Trusted Types), and no other page holds this one.
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
+    ),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "no-referrer"),
+    ("x-content-type-options", "nosniff"),
+    ("vary", "Accept-Encoding"),
+];
+
+struct File {
+    name: &'static str,
+    form: &'static str,
+    content: &'static [u8],
+    /// Made when it is first asked for, and once: strangers ask.
+    prepared: OnceLock<CompressedAsset>,
+}
+
+struct CompressedAsset {
+    tag: HeaderValue,
+    packed: Option<Bytes>,
+}
+
+/// A file of the page, or the way there; `None` if something else is asked for.
+pub(in crate::http) fn answer<Body>(request: &Request<Body>) -> Option<Reply> {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        return None;
+    }
+    let (path, headers) = (request.uri().path(), request.headers());
+    let wants_a_page = || negotiate::accepted(headers).any(|it| it.media_type == "text/html");
+    if path == "/page" || (path == "/" && wants_a_page()) {
+        let mut moved = response::empty(302);
+        moved.headers_mut().insert(LOCATION, HeaderValue::from_static(HOME));
+        return Some(moved);
+    }
+    let name = path.strip_prefix(HOME)?;
+    FILES.iter().find(|file| file.name == name).map(|file| file.reply(headers))
+}
+
+impl File {
+    const fn new(name: &'static str, form: &'static str, content: &'static [u8]) -> Self {
+        Self { name, form, content, prepared: OnceLock::new() }
+    }
+
+    fn reply(&self, asked: &HeaderMap) -> Reply {
+        let CompressedAsset { tag, packed } = self.prepared.get_or_init(|| self.prepare());
+        let form = HeaderValue::from_static(self.form);
+        let mut reply = match packed {
+            _ if response::is_known(asked, tag) => response::empty(304),
+            Some(packed) if compress::takes_gzip(asked) => {
+                let mut reply = response::bytes(form, packed.clone());
+                reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+                reply
+            }
+            _ => response::bytes(form, self.content),
+        };
+        let headers = reply.headers_mut();
+        // Weak, as it is the same for both codings.
+        let weak = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat());
+        headers.insert(ETAG, weak.unwrap_or_else(|_| tag.clone()));
+        for (name, value) in HEADERS {
+            headers.insert(name, HeaderValue::from_static(value));
+        }
+        reply
+    }
+
+    fn prepare(&self) -> CompressedAsset {
+        let mut packer = GzEncoder::new(Vec::new(), Compression::default());
+        let packed = packer.write_all(self.content).and_then(|()| packer.finish());
+        let packed = packed.ok().map(|packed| Bytes::copy_from_slice(&packed));
+        CompressedAsset { tag: response::tag(self.content), packed }
+    }
+}

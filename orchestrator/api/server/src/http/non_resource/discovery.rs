@@ -1,0 +1,299 @@
+//! What there is: the registry, in the two forms that clients ask for.
+
+use http::header::{ETAG, VARY};
+use http::{HeaderMap, HeaderValue};
+use podium_types::Resource;
+use podium_types::kind::Name;
+use podium_types::resource::{Action, Subresource, Verb};
+use serde_json::{Value, json};
+
+use crate::http::RequestContext;
+use crate::http::aggregation::AggregatedServers;
+use crate::http::content::negotiate::{self, AcceptEntry, Encoding, accepted, encoding_of};
+use crate::http::response::{self, Reply};
+use crate::http::route::Route;
+use crate::registry::Resources;
+use crate::status::Status;
+
+const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+
+/// Paths that somebody might look at.
+pub(in crate::http) fn root(resources: &Resources) -> Reply {
+    let groups = resources.group_versions().into_iter().filter(|(group, _)| !group.is_empty());
+    let groups = groups.map(|(group, version)| format!("/apis/{group}/{version}"));
+    let fixed = [
+        "/.well-known/openid-configuration",
+        "/api",
+        "/api/v1",
+        "/apis",
+        "/healthz",
+        "/livez",
+        "/openapi/v2",
+        "/openapi/v3",
+        "/openid/v1/jwks",
+        "/readyz",
+        "/version",
+    ];
+    let mut paths: Vec<String> = fixed.into_iter().map(str::to_owned).chain(groups).collect();
+    paths.sort();
+    response::json(&json!({"paths": paths}))
+}
+
+pub(in crate::http) fn answer(
+    route: &Route,
+    context: &RequestContext<'_>,
+    remote: &AggregatedServers,
+) -> Result<Reply, Status> {
+    let (headers, resources) = (context.headers, context.resources);
+    let form = DiscoveryFormat::of(headers, matches!(route, Route::Api | Route::Apis))?;
+    let value = match route {
+        Route::Api if form == DiscoveryFormat::Aggregated => group_list(resources, str::is_empty),
+        Route::Apis if form == DiscoveryFormat::Aggregated => {
+            remote.among_resources(group_list(resources, |group| !group.is_empty()))
+        }
+        Route::Api => {
+            json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []})
+        }
+        Route::Apis => {
+            let groups = groups(resources).into_iter().filter(|group| !group.is_empty());
+            let groups =
+                remote.among_groups(groups.map(|group| api_group(resources, group)).collect());
+            json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
+        }
+        Route::Group(name) => {
+            let is_own = !name.is_empty() && groups(resources).contains(&name.as_str());
+            let own = is_own.then(|| api_group(resources, name)).into_iter().collect();
+            let mut all = remote.among_groups(own).into_iter();
+            let Some(mut group) = all.find(|group| group["name"] == *name) else {
+                return Ok(response::nowhere());
+            };
+            group["kind"] = json!("APIGroup");
+            group["apiVersion"] = json!("v1");
+            group
+        }
+        Route::GroupVersion(group, version) => resource_list(resources, group, version),
+        _ => return Err(Status::no_such_resource()),
+    };
+    let text = value.to_string();
+    // Servers of metrics have tens of thousands of resources.
+    if !context.memory.grow(text.len()) {
+        return Err(Status::busy());
+    }
+    let tag = response::tag(format!("{form:?}{text}").as_bytes());
+    let mut reply = match form {
+        _ if response::is_known(headers, &tag) => response::empty(304),
+        DiscoveryFormat::Aggregated => response::bytes(HeaderValue::from_static(AGGREGATED), text),
+        DiscoveryFormat::Legacy(Encoding::Json) => response::json_bytes(200, text.into()),
+        DiscoveryFormat::Legacy(encoding) => response::value(200, encoding, &value),
+    };
+    reply.headers_mut().extend([(ETAG, tag), (VARY, HeaderValue::from_static("Accept"))]);
+    Ok(reply)
+}
+
+/// In which form clients want to know what there is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DiscoveryFormat {
+    /// All resources of all groups at once.
+    Aggregated,
+    /// A list of groups, and one of resources for each version of them.
+    Legacy(Encoding),
+}
+
+impl DiscoveryFormat {
+    /// The first that the client takes and that there is. Older versions of the aggregated form are none.
+    fn of(headers: &HeaderMap, can_aggregate: bool) -> Result<Self, Status> {
+        let aggregated = |entry: &AcceptEntry<'_>| {
+            entry.media_type == "application/json"
+                && entry.parameter("as") == Some("APIGroupDiscoveryList")
+                && entry.parameter("g") == Some("apidiscovery.k8s.io")
+                && entry.parameter("v") == Some("v2")
+        };
+        let found = accepted(headers).find(|entry| {
+            can_aggregate && aggregated(entry)
+                || entry.parameter("as").is_none() && encoding_of(entry).is_some()
+        });
+        match found {
+            Some(entry) if entry.parameter("as").is_some() => Ok(Self::Aggregated),
+            Some(entry) => Ok(Self::Legacy(encoding_of(&entry).unwrap_or(Encoding::Json))),
+            None => Ok(Self::Legacy(negotiate::form(headers, false)?.encoding)),
+        }
+    }
+}
+
+fn groups(resources: &Resources) -> Vec<&str> {
+    let mut groups = Vec::new();
+    for (group, _) in resources.group_versions() {
+        if !groups.contains(&group) {
+            groups.push(group);
+        }
+    }
+    groups
+}
+
+fn versions<'a>(resources: &'a Resources, group: &str) -> Vec<&'a str> {
+    let all = resources.group_versions().into_iter();
+    all.filter(|served| served.0 == group).map(|(_, version)| version).collect()
+}
+
+fn group_list(resources: &Resources, wanted: impl Fn(&str) -> bool) -> Value {
+    let groups = groups(resources).into_iter().filter(|group| wanted(group));
+    let items: Vec<Value> = groups.map(|group| group_discovery(resources, group)).collect();
+    json!({
+        "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": items,
+    })
+}
+
+fn group_discovery(resources: &Resources, group: &str) -> Value {
+    let versions = versions(resources, group).into_iter().map(|version| {
+        let own = resources.of_group_version(group, version);
+        let resources: Vec<Value> = own.map(|resource| resource_discovery(resource)).collect();
+        json!({"version": version, "freshness": "Current", "resources": resources})
+    });
+    let metadata = if group.is_empty() {
+        json!({"creationTimestamp": null})
+    } else {
+        json!({"name": group, "creationTimestamp": null})
+    };
+    json!({"metadata": metadata, "versions": versions.collect::<Vec<_>>()})
+}
+
+fn verbs(verbs: &[Verb]) -> Value {
+    verbs.iter().map(|verb| verb.as_str()).collect()
+}
+
+fn resource_discovery(row: &Resource) -> Value {
+    let subresources = row.definition.subresources.iter().map(|part| {
+        let kind = part.kind.as_ref().unwrap_or(&row.kind);
+        json!({
+            "subresource": part.name, "verbs": verbs(part.verbs),
+            "responseKind": {"group": kind.group, "version": kind.version, "kind": response_kind(row, part)},
+        })
+    });
+    let mut discovery = json!({
+        "resource": row.names.resource,
+        "responseKind": {"group": row.kind.group, "version": row.kind.version, "kind": row.kind.name},
+        "scope": if row.namespaced() { "Namespaced" } else { "Cluster" },
+        "singularResource": row.definition.names.singular,
+        "verbs": verbs(row.definition.verbs),
+    });
+    let lists = lists_of(row);
+    for (field, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
+        discovery[field] = json!(list);
+    }
+    if !row.definition.subresources.is_empty() {
+        discovery["subresources"] = subresources.collect();
+    }
+    discovery
+}
+
+fn lists_of(row: &Resource) -> [(&'static str, &Vec<Name>); 2] {
+    let names = &row.definition.names;
+    [("shortNames", &names.short), ("categories", &names.categories)]
+}
+
+/// Streams and proxies have kinds of options, which nobody sends.
+fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
+    match part.action {
+        Action::Exec => "PodExecOptions",
+        Action::Attach => "PodAttachOptions",
+        Action::PortForward => "PodPortForwardOptions",
+        Action::PodProxy => "PodProxyOptions",
+        Action::ServiceProxy => "ServiceProxyOptions",
+        Action::NodeProxy => "NodeProxyOptions",
+        Action::Part
+        | Action::Log
+        | Action::Scale
+        | Action::Bind
+        | Action::Evict
+        | Action::IssueToken
+        | Action::MachineLog
+        | Action::MachineReport
+        | Action::MachineAudit
+        | Action::MachineDrops
+        | Action::MachineImage
+        | Action::MachineContainerImages
+        | Action::MachineConfig
+        | Action::MachineReset
+        | Action::PersonCertificate => &part.kind.as_ref().unwrap_or(&row.kind).name,
+    }
+}
+
+fn api_group(resources: &Resources, group: &str) -> Value {
+    let version =
+        |version: &str| json!({"groupVersion": format!("{group}/{version}"), "version": version});
+    let versions: Vec<Value> = versions(resources, group).into_iter().map(version).collect();
+    json!({"name": group, "versions": versions, "preferredVersion": versions.first()})
+}
+
+fn resource_list(served: &Resources, group: &str, version: &str) -> Value {
+    let mut resources = Vec::new();
+    for row in served.of_group_version(group, version) {
+        let mut resource = json!({
+            "name": row.names.resource, "singularName": row.definition.names.singular, "namespaced": row.namespaced(),
+            "kind": row.kind.name, "verbs": verbs(row.definition.verbs),
+        });
+        let lists = lists_of(row);
+        for (field, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
+            resource[field] = json!(list);
+        }
+        resources.push(resource);
+        for part in &row.definition.subresources {
+            let mut resource = json!({
+                "name": format!("{}/{}", row.names.resource, part.name), "singularName": "",
+                "namespaced": row.namespaced(), "kind": response_kind(row, part), "verbs": verbs(part.verbs),
+            });
+            if let Some(kind) = part.kind.as_ref().filter(|kind| kind.group != row.kind.group) {
+                resource["group"] = json!(kind.group);
+                resource["version"] = json!(kind.version);
+            }
+            resources.push(resource);
+        }
+    }
+    let name = if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") };
+    json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": name, "resources": resources})
+}
+
+#[cfg(test)]
+mod tests {
+    use http::header::ACCEPT;
+
+    use super::*;
+
+    #[test]
+    fn the_first_form_of_those_that_there_are_wins() {
+        let of = |accept: &str, can_aggregate| {
+            let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().expect("a header"))]);
+            DiscoveryFormat::of(&headers, can_aggregate).map_err(|status| status.code)
+        };
+        let (v2, v2beta1) = (
+            "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
+            "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList",
+        );
+        let json = Ok(DiscoveryFormat::Legacy(Encoding::Json));
+        for accept in [
+            format!("{v2},application/json"),
+            format!("{v2}, {v2beta1}, application/json"),
+            format!("{v2beta1},{v2},application/json"),
+            "application/json;as=APIGroupDiscoveryList;v=v2;g=apidiscovery.k8s.io".to_owned(),
+        ] {
+            assert_eq!(of(&accept, true), Ok(DiscoveryFormat::Aggregated), "{accept}");
+        }
+        for accept in [
+            format!("{v2beta1},application/json"),
+            format!("application/json,{v2}"),
+            "*/*".to_owned(),
+            "application/vnd.kubernetes.protobuf, application/json".to_owned(),
+        ] {
+            assert_eq!(of(&accept, true), json, "{accept}");
+        }
+        assert_eq!(of("application/yaml", true), Ok(DiscoveryFormat::Legacy(Encoding::Yaml)));
+        assert_eq!(of(&format!("{v2},application/json"), false), json);
+        for accept in [v2beta1, "text/html", "application/vnd.kubernetes.protobuf"] {
+            assert_eq!(of(accept, true), Err(406), "{accept}");
+        }
+        assert_eq!(
+            DiscoveryFormat::of(&HeaderMap::new(), true),
+            json.map_err(|_: u16| Status::unauthorized())
+        );
+    }
+}

@@ -1,0 +1,206 @@
+//! OpenAPI documents: what fields the kinds have, and what paths there are. In v3 each group has its own; for v2 see [`v2`].
+//!
+//! Made from the registry and the schema when asked for, and not kept: a client keeps each under its hash.
+//!
+//! The patch operations name the query parameter `fieldValidation`, by which kubectl knows that this server checks fields
+//! itself. They do not list strategic merge patches, although the server takes them: kubectl would compute these from the
+//! documents, and with what it has built in it computes better ones.
+
+pub(in crate::http) mod v2;
+
+use std::sync::OnceLock;
+
+use http::HeaderValue;
+use http::header::{CACHE_CONTROL, ETAG, LOCATION, VARY};
+use podium_types::Resource;
+use podium_types::openapi::{list_schema_name, schemas};
+use podium_types::resource::Verb;
+use serde_json::{Map, Value, json};
+
+use crate::http::RequestContext;
+use crate::http::aggregation::AggregatedServers;
+use crate::http::response::{self, Reply};
+use crate::registry::{Document, Resources};
+use crate::status::Status;
+
+use super::health::GIT_VERSION;
+
+/// Where the documents are.
+pub(in crate::http) fn index(resources: &Resources, remote: &AggregatedServers) -> Reply {
+    let mut paths = Map::new();
+    for Document { group, version, hash } in documents(resources) {
+        let path = path_of(group, version);
+        let url = format!("/openapi/v3/{path}?hash={hash}");
+        paths.insert(path, json!({"serverRelativeURL": url}));
+    }
+    for (path, has_document) in remote.documents() {
+        paths.remove(&path);
+        let url = json!({"serverRelativeURL": format!("/openapi/v3/{path}")});
+        paths.extend(has_document.then_some((path, url)));
+    }
+    response::json(&json!({"paths": paths}))
+}
+
+/// One document; under another hash than its own, the client is sent to the right one.
+pub(in crate::http) fn document(
+    group: &str,
+    version: &str,
+    context: &RequestContext<'_>,
+) -> Result<Reply, Status> {
+    let mut documents = documents(context.resources).iter();
+    let Some(Document { hash, .. }) =
+        documents.find(|it| it.group == group && it.version == version)
+    else {
+        return Ok(response::nowhere());
+    };
+    if let Some(asked) = context.query.get("hash")
+        && asked != hash
+    {
+        let mut moved = response::empty(301);
+        let url = format!("/openapi/v3/{}?hash={hash}", path_of(group, version));
+        let location = HeaderValue::from_str(&url).map_err(Status::internal)?;
+        moved.headers_mut().insert(LOCATION, location);
+        return Ok(moved);
+    }
+    let tag = response::quoted(hash);
+    let mut reply = match response::is_known(context.headers, &tag) {
+        true => response::empty(304),
+        false => response::json_bytes(200, build(context.resources, group, version).into()),
+    };
+    let headers = reply.headers_mut();
+    headers.extend([(ETAG, tag), (VARY, HeaderValue::from_static("Accept"))]);
+    if context.query.get("hash").is_some() {
+        // What has this hash never changes; without one, the next document may be another.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
+    }
+    Ok(reply)
+}
+
+fn path_of(group: &str, version: &str) -> String {
+    if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
+}
+
+/// The documents, named once for each registry. None is built for that but those of built-in kinds, once.
+fn documents(resources: &Resources) -> &[Document] {
+    resources.documents(|resources| {
+        let document = |(group, version): (&str, &str)| {
+            let mut made_of = format!("{}{group}/{version}", built_in_hash()).into_bytes();
+            for resource in resources.of_group_version(group, version) {
+                let kind = &resource.kind;
+                let parts = resource.definition.subresources.iter().map(|part| part.name);
+                let names = (&resource.names.resource, &kind.name, kind.list_name());
+                let said = (names, resource.namespaced(), parts.collect::<Vec<_>>());
+                made_of.extend(format!("{said:?}").bytes());
+                made_of.extend(kind.schema.digest().unwrap_or_default());
+            }
+            let hash = response::hash(&made_of);
+            Document { group: group.to_owned(), version: version.to_owned(), hash }
+        };
+        resources.group_versions().into_iter().map(document).collect()
+    })
+}
+
+/// Of all that this version of Podium puts into documents by itself.
+fn built_in_hash() -> &'static str {
+    static HASH: OnceLock<String> = OnceLock::new();
+    HASH.get_or_init(|| {
+        let resources = Resources::built_in();
+        let all = resources.group_versions().into_iter();
+        let all = all
+            .map(|(group, version)| response::hash(build(&resources, group, version).as_bytes()));
+        response::hash(all.collect::<String>().as_bytes())
+    })
+}
+
+/// The whole document. As text from the beginning: a tree of it would take many times the room.
+fn build(resources: &Resources, group: &str, version: &str) -> String {
+    let own = || resources.of_group_version(group, version).map(AsRef::as_ref);
+    let paths: Map<String, Value> = own().flat_map(own_paths).collect();
+    let info = json!({"title": "Podium", "version": GIT_VERSION});
+    let (paths, schemas) = (Value::Object(paths), schemas(own()));
+    format!(
+        r#"{{"openapi":"3.0.0","info":{info},"paths":{paths},"components":{{"schemas":{schemas}}}}}"#
+    )
+}
+
+/// The paths of a resource, with what can be done there.
+fn own_paths(row: &Resource) -> Map<String, Value> {
+    let mut paths = Map::new();
+    let root = format!("/{}", path_of(&row.kind.group, &row.kind.version));
+    let plural = &row.names.resource;
+    let collection = if row.namespaced() {
+        paths.insert(format!("{root}/{plural}"), item(row, &[("get", Verb::List)], &[]));
+        format!("{root}/namespaces/{{namespace}}/{plural}")
+    } else {
+        format!("{root}/{plural}")
+    };
+    let scope: &[&str] = if row.namespaced() { &["namespace"] } else { &[] };
+    let on_all = [("get", Verb::List), ("post", Verb::Create), ("delete", Verb::DeleteCollection)];
+    paths.insert(collection.clone(), item(row, &on_all, scope));
+    let on_one = [
+        ("get", Verb::Get),
+        ("put", Verb::Update),
+        ("patch", Verb::Patch),
+        ("delete", Verb::Delete),
+    ];
+    let names = [scope, &["name"]].concat();
+    paths.insert(format!("{collection}/{{name}}"), item(row, &on_one, &names));
+    // Of what can only be made, most paths have no operation.
+    paths.retain(|_, item| ["get", "post", "put"].iter().any(|method| item.get(method).is_some()));
+    paths
+}
+
+/// One path: its operations, and the parts of the path that have to be filled in.
+fn item(row: &Resource, operations: &[(&str, Verb)], parameters: &[&str]) -> Value {
+    let mut item = Map::new();
+    for (method, verb) in operations.iter().filter(|(_, verb)| row.has(*verb)) {
+        item.insert((*method).to_owned(), operation(row, *verb));
+    }
+    let parameter = |name: &&str| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string", "uniqueItems": true}});
+    if !parameters.is_empty() {
+        item.insert("parameters".to_owned(), parameters.iter().map(parameter).collect());
+    }
+    Value::Object(item)
+}
+
+fn operation(row: &Resource, verb: Verb) -> Value {
+    let reference = |name: &str| json!({"$ref": format!("#/components/schemas/{name}")});
+    let content = |name: &str| json!({"application/json": {"schema": reference(name)}});
+    let whole = row.kind.schema.definition();
+    let list = list_schema_name(&row.kind);
+    let (action, answer) = match verb {
+        Verb::List => ("list", list.as_str()),
+        Verb::Create => ("post", whole),
+        Verb::Update => ("put", whole),
+        Verb::Patch => ("patch", whole),
+        Verb::Delete => ("delete", whole),
+        Verb::DeleteCollection => ("deletecollection", list.as_str()),
+        Verb::Get | Verb::Watch => ("get", whole),
+    };
+    let mut operation = json!({
+        "x-kubernetes-action": action,
+        "x-kubernetes-group-version-kind": {"group": row.kind.group, "version": row.kind.version, "kind": row.kind.name},
+        "responses": {"200": {"description": "OK", "content": content(answer)}},
+    });
+    match verb {
+        Verb::Create | Verb::Update => {
+            operation["requestBody"] = json!({"content": content(whole)});
+        }
+        Verb::Patch => {
+            let any = json!({"schema": {"type": "object"}});
+            operation["requestBody"] = json!({"content": {
+                "application/json-patch+json": {"schema": {"type": "array", "items": {"type": "object"}}},
+                "application/merge-patch+json": any,
+                "application/apply-patch+yaml": any,
+            }});
+        }
+        Verb::Delete | Verb::DeleteCollection | Verb::Get | Verb::List | Verb::Watch => {}
+    }
+    if matches!(verb, Verb::Create | Verb::Update | Verb::Patch) {
+        let names = ["dryRun", "fieldManager", "fieldValidation", "force"];
+        let names = if verb == Verb::Patch { &names[..] } else { &names[..3] };
+        let parameter = |name: &str| json!({"name": name, "in": "query", "schema": {"type": "string", "uniqueItems": true}});
+        operation["parameters"] = names.iter().map(|name| parameter(name)).collect();
+    }
+    operation
+}

@@ -1,0 +1,140 @@
+//! The OpenAPI v2 document, which is of all kinds at once: kubectl up to 1.26 needs it to apply anything, newer ones look into it.
+//!
+//! Made from what the documents of v3 are made of, path by path and definition by definition: as JSON, or as the protobuf that kubectl
+//! asks for ([`protobuf`]).
+
+mod protobuf;
+
+use std::fmt::Write as _;
+
+use http::HeaderValue;
+use http::header::{ETAG, VARY};
+use podium_types::openapi::each_definition;
+use serde_json::{Map, Value, json};
+
+use crate::http::RequestContext;
+use crate::http::content::negotiate::accepted;
+use crate::http::non_resource::health::GIT_VERSION;
+use crate::http::response::{self, Reply};
+use crate::registry::Resources;
+use crate::status::Status;
+
+use super::{documents, own_paths};
+
+/// What kubectl asks for. The `@` should not be there, so the answer is called by the second name.
+const ASKED: [&str; 2] = [
+    "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
+    "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
+];
+
+pub(in crate::http) fn document(context: &RequestContext<'_>) -> Result<Reply, Status> {
+    let packed = |media_type: &str| ASKED.contains(&media_type);
+    let json =
+        |media_type: &str| matches!(media_type, "application/json" | "*/*" | "application/*");
+    let mut wanted = accepted(context.headers).map(|entry| entry.media_type).peekable();
+    let form = match wanted.peek().is_none() {
+        true => Some("*/*".to_owned()),
+        false => wanted.find(|it| packed(it) || json(it)),
+    };
+    let Some(form) = form else {
+        return Err(Status::not_acceptable(&format!("application/json, {}", ASKED[0])));
+    };
+    // It changes when one of the others does.
+    let hashes = documents(context.resources).iter().map(|document| document.hash.as_str());
+    let all = hashes.chain([if packed(&form) { "protobuf" } else { "json" }]).collect::<String>();
+    let tag = response::tag(all.as_bytes());
+    let mut reply = if response::is_known(context.headers, &tag) {
+        response::empty(304)
+    } else if packed(&form) {
+        response::bytes(HeaderValue::from_static(ASKED[1]), protobuf::document(context.resources))
+    } else {
+        response::json_bytes(200, text(context.resources).into())
+    };
+    reply.headers_mut().extend([(ETAG, tag), (VARY, HeaderValue::from_static("Accept"))]);
+    Ok(reply)
+}
+
+fn info() -> Value {
+    json!({"title": "Podium", "version": GIT_VERSION})
+}
+
+fn text(resources: &Resources) -> String {
+    let mut text = format!(r#"{{"swagger":"2.0","info":{},"paths":{{"#, info());
+    let mut comma = "";
+    let mut add = |text: &mut String, name: &str, value: &Value| {
+        // Writing to a String cannot fail.
+        let _ = write!(text, "{comma}{}:{value}", Value::from(name));
+        comma = ",";
+    };
+    each_path(resources, |path, item| add(&mut text, path, item));
+    text.push_str("},\"definitions\":{");
+    let mut comma = "";
+    each_definition(resources.all().map(AsRef::as_ref), |name, schema| {
+        let _ = write!(text, "{comma}{}:{schema}", Value::from(name));
+        comma = ",";
+    });
+    text.push_str("}}");
+    text
+}
+
+/// Gives each path with what can be done there.
+fn each_path(resources: &Resources, mut take: impl FnMut(&str, &Value)) {
+    for resource in resources.all() {
+        for (path, item) in own_paths(resource) {
+            take(&path, &path_item(&item));
+        }
+    }
+}
+
+fn path_item(newer: &Value) -> Value {
+    let mut item = Map::new();
+    for (name, value) in newer.as_object().into_iter().flatten() {
+        let value = match value {
+            Value::Array(parameters) => parameters.iter().map(parameter).collect(),
+            operation => self::operation(operation),
+        };
+        item.insert(name.clone(), value);
+    }
+    Value::Object(item)
+}
+
+/// What stood in a schema stands beside the name.
+fn parameter(newer: &Value) -> Value {
+    let mut parameter = newer.clone();
+    if let Some(Value::Object(schema)) =
+        parameter.as_object_mut().and_then(|it| it.remove("schema"))
+    {
+        for (name, value) in schema {
+            parameter[name] = value;
+        }
+    }
+    parameter
+}
+
+fn operation(newer: &Value) -> Value {
+    let mut operation = newer.clone();
+    let mut parameters: Vec<Value> =
+        newer["parameters"].as_array().into_iter().flatten().map(parameter).collect();
+    if let Value::Object(content) = &newer["requestBody"]["content"] {
+        operation["consumes"] = content.keys().cloned().collect();
+        let schema = content.get("application/json").map_or_else(
+            // A patch may be anything.
+            || json!({"type": "object"}),
+            |body| reference(&body["schema"]),
+        );
+        parameters.push(json!({"name": "body", "in": "body", "required": true, "schema": schema}));
+    }
+    if let Some(operation) = operation.as_object_mut() {
+        operation.remove("requestBody");
+        operation.insert("parameters".to_owned(), parameters.into());
+    }
+    let answer = reference(&newer["responses"]["200"]["content"]["application/json"]["schema"]);
+    operation["produces"] = json!(["application/json", "application/yaml"]);
+    operation["responses"] = json!({"200": {"description": "OK", "schema": answer}});
+    operation
+}
+
+fn reference(newer: &Value) -> Value {
+    let name = newer["$ref"].as_str().and_then(|it| it.strip_prefix("#/components/schemas/"));
+    json!({"$ref": format!("#/definitions/{}", name.unwrap_or_default())})
+}

@@ -1,0 +1,320 @@
+//! Requests take turns: each has seats of its priority level while it is worked on. Who is next, [`crate::priority_and_fairness`] decides.
+//!
+//! ```text
+//!   a request ── seats ──► the head of its answer ── seats ──► a piece ── the client takes it ── seats ──► a piece …
+//! ```
+//!
+//! Seats stand for the threads of this server, so nobody keeps them for what is not work. A list takes them for each piece of its answer,
+//! and none while the client reads; a watch until it has told what there is. Who waits for a webhook, a body or the store loses them when
+//! others need them, and stands in line again to go on. What waits is bounded by the memory of its client (`clients`).
+//!
+//! Strangers have a thread of their own (`aside`) and need no seats; nor does what is only passed on: logs, commands, proxies.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{self, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream;
+use http::HeaderValue;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Body as _, Frame};
+use podium_store::View;
+use podium_telemetry::Exposition;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use tokio::sync::oneshot;
+use tokio::task::yield_now;
+use tokio::time::{Instant, timeout};
+
+use crate::decode_cache::DecodeCache;
+use crate::priority_and_fairness::{
+    DispatchResult, Dispatcher, Policy, RequestId, Schema, SeatRequest,
+};
+use crate::status::Status;
+
+use super::RequestContext;
+use super::connection::limits::{SeatLimits, UNSENT_BYTES};
+use super::response::{Body, Reply};
+use super::route::Route;
+
+mod metrics;
+mod work_estimate;
+
+use metrics::Counts;
+
+const SCHEMA_HEADER: &str = "x-kubernetes-pf-flowschema-uid";
+const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
+
+/// See the module.
+pub(super) struct FlowController {
+    policy: DecodeCache<Policy>,
+    /// Where schemas and levels are stored.
+    prefixes: [String; 2],
+    /// Nobody can choose a name whose queues are those of another.
+    flows: RandomState,
+    desk: Arc<SeatAllocator>,
+}
+
+/// Where seats are given out.
+struct SeatAllocator {
+    seating: SeatLimits,
+    origin: Instant,
+    books: Mutex<AllocatorState>,
+    counts: Counts,
+}
+
+struct AllocatorState {
+    hall: Dispatcher,
+    /// What the hall follows.
+    policy: Option<Arc<Policy>>,
+    last_ticket: u64,
+    /// Of those who wait; dropped to call them.
+    bells: BTreeMap<RequestId, oneshot::Sender<()>>,
+}
+
+/// What a request was found to be.
+#[derive(Default)]
+pub(super) struct Classification {
+    /// The uids of its schema and its level.
+    uids: [Option<HeaderValue>; 2],
+    /// `None` if it needs none.
+    seat: Option<Seat>,
+}
+
+/// A request's claim. Whatever it has of it, it gives back when dropped.
+struct Seat {
+    desk: Arc<SeatAllocator>,
+    claim: SeatRequest,
+}
+
+impl FlowController {
+    pub(super) fn new(seating: SeatLimits) -> Self {
+        let hall = Dispatcher::new(seating.seats, seating.patience);
+        let books = Mutex::new(AllocatorState {
+            hall,
+            policy: None,
+            last_ticket: 0,
+            bells: BTreeMap::new(),
+        });
+        let kinds = [resources::FLOW_SCHEMAS, resources::PRIORITY_LEVELS];
+        Self {
+            policy: DecodeCache::default(),
+            prefixes: kinds.map(|kind| ObjectKey::prefix(&kind, None)),
+            flows: RandomState::new(),
+            desk: Arc::new(SeatAllocator {
+                seating,
+                origin: Instant::now(),
+                books,
+                counts: Counts::new(),
+            }),
+        }
+    }
+
+    /// How many requests wait for seats.
+    pub(super) fn waiting(&self) -> usize {
+        self.desk.with(|books, _| books.hall.waiting())
+    }
+
+    /// Writes the metrics of all levels.
+    pub(super) fn write(&self, page: &mut Exposition) {
+        self.desk.counts.write(page, &self.desk.with(|books, _| books.hall.levels()));
+    }
+
+    /// Finds the schema of a request, and what it claims there.
+    pub(super) fn of(
+        &self,
+        context: &RequestContext<'_>,
+        route: &Route,
+        state: &View,
+    ) -> Classification {
+        let Some(asked) = work_estimate::of(context, route) else {
+            return Classification::default();
+        };
+        let records = || self.prefixes.iter().flat_map(|prefix| state.range(prefix));
+        let policy = self.policy.recall("", records, Policy::read);
+        let Some(schema) = policy.classify(asked) else { return Classification::default() };
+        let Schema { name, uid, level, level_uid, .. } = schema;
+        let uids = [uid, level_uid].map(|uid| HeaderValue::from_str(uid).ok());
+        if schema.is_exempt {
+            return Classification { uids, seat: None };
+        }
+        let ticket = self.desk.with(|books, now| {
+            if !books.policy.as_ref().is_some_and(|known| Arc::ptr_eq(known, &policy)) {
+                books.hall.follow(&policy, now);
+                books.policy = Some(Arc::clone(&policy));
+            }
+            books.last_ticket = books.last_ticket.saturating_add(1);
+            RequestId(books.last_ticket)
+        });
+        let flow = self.flows.hash_one((name, schema.distinguisher(asked)));
+        let widest = (self.desk.seating.seats / 2).saturating_add(1);
+        let width = work_estimate::width(context, route, asked.verb, state, widest);
+        let claim = SeatRequest { ticket, level: Arc::clone(level), flow, width };
+        Classification { uids, seat: Some(Seat { desk: Arc::clone(&self.desk), claim }) }
+    }
+}
+
+impl SeatAllocator {
+    /// Does something in the books, and calls those whose turn has come by that.
+    fn with<Done>(&self, deed: impl FnOnce(&mut AllocatorState, Duration) -> Done) -> Done {
+        let mut books = self.books.lock().unwrap_or_else(PoisonError::into_inner);
+        let done = deed(&mut books, self.origin.elapsed());
+        let AllocatorState { hall, bells, .. } = &mut *books;
+        hall.called().for_each(|ticket| drop(bells.remove(&ticket)));
+        done
+    }
+}
+
+impl Classification {
+    /// Waits until the request may begin.
+    ///
+    /// # Errors
+    /// 429 if its queue is full, or it has waited too long.
+    pub(super) async fn begin(&self) -> Result<(), Status> {
+        let Some(seat) = &self.seat else { return Ok(()) };
+        let (level, counts, came) = (&seat.claim.level, &seat.desk.counts, Instant::now());
+        let (reason, why) = match timeout(seat.desk.seating.wait, seat.take(true)).await {
+            Ok(true) => {
+                counts.began(level, came.elapsed());
+                return Ok(());
+            }
+            Ok(false) => ("queue-full", "has no room for it"),
+            Err(_) => ("time-out", "has kept it waiting for too long"),
+        };
+        seat.leave();
+        counts.refused(level, reason);
+        let message = format!(
+            "Too many requests, please try again later: the priority level {level:?} {why}"
+        );
+        Err(Status::too_often(message, Duration::ZERO))
+    }
+
+    /// Does the request's work, each step of it with seats.
+    pub(super) async fn work<Work: Future>(&self, mut work: Pin<&mut Work>) -> Work::Output {
+        let Some(seat) = &self.seat else { return work.await };
+        loop {
+            let step = poll_fn(|task| Poll::Ready(seat.working(|| work.as_mut().poll(task))));
+            if let Poll::Ready(done) = step.await {
+                return done;
+            }
+            // Until the work wakes this task.
+            futures::pending!();
+            if !seat.desk.with(|books, _| books.hall.is_seated(seat.claim.ticket)) {
+                seat.take(false).await;
+            }
+        }
+    }
+
+    /// Says in an answer what its request was taken for, and has what is left to make of it made in turns.
+    pub(super) fn end(self, mut reply: Reply) -> Reply {
+        for (name, uid) in [SCHEMA_HEADER, LEVEL_HEADER].into_iter().zip(self.uids) {
+            if let Some(uid) = uid {
+                reply.headers_mut().insert(name, uid);
+            }
+        }
+        let is_made = reply.body().size_hint().exact().is_some();
+        let Some(seat) = self.seat.filter(|seat| seat.claim.width > 1 && !is_made) else {
+            return reply;
+        };
+        seat.leave();
+        reply.map(|body| {
+            let rest = SeatedBody { body, seat: Some(seat), made: VecDeque::new() };
+            let pieces =
+                stream::unfold(rest, |mut rest| async { Some((rest.next().await?, rest)) });
+            StreamBody::new(pieces).boxed_unsync()
+        })
+    }
+}
+
+impl Seat {
+    /// Waits for the seats; `false` if a new request may not.
+    async fn take(&self, is_new: bool) -> bool {
+        let (entry, bell) = self.desk.with(|books, now| {
+            let entry = books.hall.enter(&self.claim, is_new, now);
+            let bell = (entry == DispatchResult::Waiting).then(|| {
+                let (ring, bell) = oneshot::channel();
+                books.bells.insert(self.claim.ticket, ring);
+                bell
+            });
+            (entry, bell)
+        });
+        if let Some(mut bell) = bell {
+            while timeout(self.desk.seating.patience, &mut bell).await.is_err() {
+                self.desk.with(|books, now| books.hall.call(now));
+            }
+        }
+        if entry != DispatchResult::Refused && self.claim.width > 1 {
+            // Work that begins at once is over before anybody else finds the seats taken: the line would be the runtime's, which knows no
+            // fairness. This also lets the thread look at its sockets.
+            yield_now().await;
+        }
+        entry != DispatchResult::Refused
+    }
+
+    fn working<Done>(&self, work: impl FnOnce() -> Done) -> Done {
+        self.desk.with(|books, _| books.hall.work(self.claim.ticket, true));
+        let done = work();
+        self.desk.with(|books, _| books.hall.work(self.claim.ticket, false));
+        done
+    }
+
+    fn leave(&self) {
+        self.desk.with(|books, now| {
+            books.bells.remove(&self.claim.ticket);
+            books.hall.leave(self.claim.ticket, now);
+        });
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+/// What a body gives; `None` at its end.
+type BodyFrame = Option<io::Result<Frame<Bytes>>>;
+
+/// An answer of which some is still to be made.
+struct SeatedBody {
+    body: Body,
+    /// `None` once all is made that there was.
+    seat: Option<Seat>,
+    made: VecDeque<BodyFrame>,
+}
+
+impl SeatedBody {
+    async fn next(&mut self) -> BodyFrame {
+        if let Some(seat) = self.seat.take_if(|_| self.made.is_empty()) {
+            seat.take(false).await;
+            let has_more = poll_fn(|task| Poll::Ready(seat.working(|| self.make(task)))).await;
+            seat.leave();
+            self.seat = has_more.then_some(seat);
+        }
+        match self.made.pop_front() {
+            Some(piece) => piece,
+            None => self.body.frame().await,
+        }
+    }
+
+    /// Makes as much as may wait for the client; gives whether there may be more at once.
+    fn make(&mut self, task: &mut task::Context<'_>) -> bool {
+        let mut bytes = 0;
+        while bytes < UNSENT_BYTES {
+            let Poll::Ready(piece) = Pin::new(&mut self.body).poll_frame(task) else {
+                return false;
+            };
+            let length = piece.as_ref().and_then(|it| Some(it.as_ref().ok()?.data_ref()?.len()));
+            self.made.push_back(piece);
+            let Some(length) = length else { return false };
+            bytes += length;
+        }
+        true
+    }
+}

@@ -1,0 +1,57 @@
+//! The turns that were taken, by the names of kube-apiserver's metrics.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_telemetry::{Exposition, Histogram, Series};
+
+/// How long those have waited that began, and how many did not.
+pub(super) struct Counts {
+    waits: Series<1, Histogram>,
+    refusals: Series<2, u64>,
+}
+
+impl Counts {
+    pub(super) fn new() -> Self {
+        let waits = Series::new(["priority_level"]);
+        Self { waits, refusals: Series::new(["priority_level", "reason"]) }
+    }
+
+    pub(super) fn began(&self, level: &str, after: Duration) {
+        self.waits.change([level], |waits| waits.note(after, 1));
+    }
+
+    pub(super) fn refused(&self, level: &str, reason: &str) {
+        self.refusals.change([level, reason], |count| *count = count.saturating_add(1));
+    }
+
+    /// `levels`: as [`crate::priority_and_fairness::Dispatcher::levels`] gives them.
+    pub(super) fn write(&self, page: &mut Exposition, levels: &[(Arc<str>, [u64; 3])]) {
+        page.counter(
+            "apiserver_flowcontrol_dispatched_requests_total",
+            "Requests that have got their seats.",
+        );
+        self.waits.each(|labels, waits| page.count(labels, waits.count()));
+        page.histogram(
+            "apiserver_flowcontrol_request_wait_duration_seconds",
+            "How long they waited for them.",
+        );
+        self.waits.each(|labels, waits| page.times(labels, waits));
+        page.counter(
+            "apiserver_flowcontrol_rejected_requests_total",
+            "Requests that have got 429 instead.",
+        );
+        self.refusals.each(|labels, count| page.count(labels, *count));
+        let gauges = [
+            ("apiserver_flowcontrol_nominal_limit_seats", "The seats that are a level's own."),
+            ("apiserver_flowcontrol_current_executing_seats", "The seats that its requests have."),
+            ("apiserver_flowcontrol_current_inqueue_requests", "Its requests that wait."),
+        ];
+        for (place, (name, help)) in gauges.into_iter().enumerate() {
+            page.gauge(name, help);
+            for (level, numbers) in levels {
+                page.count(&[("priority_level", &**level)], numbers[place]);
+            }
+        }
+    }
+}

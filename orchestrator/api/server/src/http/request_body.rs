@@ -1,0 +1,139 @@
+//! Taking in the body of a request: only of somebody who may make it, in bounded time, and out of their memory.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use hyper::body::{Body, Incoming};
+use podium_types::schema::decoded_size;
+use tokio::time::timeout;
+
+use crate::audit::annotations::note;
+use crate::authentication::User;
+use crate::pipeline::Target;
+use crate::status::Status;
+
+use super::connection::clients::MemoryPermit;
+use super::connection::limits::{BODY_BYTES, BODY_WEIGHT, REFUSED_BYTES, REFUSED_STRANGER_BYTES};
+use super::content::body;
+use super::{RequestContext, Server};
+
+impl Server {
+    /// The whole body of a request, if its user may make it.
+    ///
+    /// The verbs of the pipeline ask the authorizer again; this is so that nobody sends megabytes to be told no.
+    pub(super) async fn receive(
+        &self,
+        context: &RequestContext<'_>,
+        verb: &str,
+        target: &Target<'_>,
+        mut incoming: Incoming,
+    ) -> Result<Bytes, Status> {
+        let allowed = self.pipeline.authorize_target(context.user, verb, target).await;
+        let received = match allowed {
+            Ok(()) => timeout(self.clients.limits.body, read(&mut incoming, context.memory)).await,
+            Err(status) => Ok(Err(status)),
+        };
+        let late = || Err(Status::timeout("the body of the request did not arrive in time"));
+        let received = received.unwrap_or_else(|_| late()).and_then(|body| {
+            let has_room = context.memory.grow(self.weight_beside(target, &body));
+            if has_room { Ok(body) } else { Err(Status::busy()) }
+        });
+        match &received {
+            Ok(bytes) => {
+                let is_new = verb == "create" && target.name.is_empty();
+                let read = || body::any(context, target.kind(), bytes);
+                note(|notes| notes.received(is_new, read));
+            }
+            Err(_) => discard(incoming, context.user, self.clients.limits.refused_body).await,
+        }
+        received
+    }
+
+    /// A patch of a few bytes has the whole object read, and kept while it waits for a webhook.
+    fn weight_beside(&self, target: &Target<'_>, body: &[u8]) -> usize {
+        /// Of a smaller object, what every request has is enough.
+        const LARGE_BYTES: usize = 16 * 1024;
+        if target.name.is_empty() {
+            return 0;
+        }
+        let view = self.pipeline.store().local();
+        let weigh = |json: &[u8]| decoded_size::of_json(json) + json.len() * BODY_WEIGHT;
+        let stored = view.get(&target.key()).filter(|record| record.value.len() > LARGE_BYTES);
+        stored.map_or(0, |it| {
+            weigh(&it.value).min(decoded_size::BYTES_MAX).saturating_sub(weigh(body))
+        })
+    }
+}
+
+async fn read(incoming: &mut Incoming, memory: &MemoryPermit) -> Result<Bytes, Status> {
+    let says = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
+    if says > BODY_BYTES {
+        return Err(Status::too_large(BODY_BYTES));
+    }
+    let mut whole = BytesMut::new();
+    while let Some(frame) = incoming.frame().await {
+        let frame = frame.map_err(|error| {
+            Status::bad_request(format!("error reading the body of the request: {error}"))
+        })?;
+        let Ok(data) = frame.into_data() else { continue };
+        if whole.len() + data.len() > BODY_BYTES {
+            return Err(Status::too_large(BODY_BYTES));
+        }
+        // As it comes, not as it is announced: a promise costs nothing.
+        if !memory.grow(data.len() * BODY_WEIGHT) {
+            return Err(Status::busy());
+        }
+        whole.extend_from_slice(&data);
+    }
+    let structure = decoded_size::of_json(&whole);
+    if structure > decoded_size::BYTES_MAX {
+        return Err(Status::bad_request("the body of the request has too many parts"));
+    }
+    if memory.grow(structure) { Ok(whole.freeze()) } else { Err(Status::busy()) }
+}
+
+/// Reads what a client still sends, for so long, and keeps nothing of it.
+pub(super) async fn discard(
+    mut incoming: impl Body<Data = Bytes> + Unpin,
+    user: &User,
+    time: Duration,
+) {
+    let most_bytes = if user.is_anonymous() { REFUSED_STRANGER_BYTES } else { REFUSED_BYTES };
+    let rest = async {
+        let mut read_bytes = 0;
+        while read_bytes < most_bytes {
+            let Some(Ok(frame)) = incoming.frame().await else { return };
+            read_bytes += frame.data_ref().map_or(0, Bytes::len);
+        }
+    };
+    // Late or not, it is answered now.
+    let _ = timeout(time, rest).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::stream;
+    use http_body_util::StreamBody;
+    use hyper::body::Frame;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn little_is_read_of_what_a_stranger_may_not_send() {
+        let piece = Bytes::from(vec![b'x'; 16 * 1024]);
+        for (user, most_bytes) in
+            [(User::anonymous(), REFUSED_STRANGER_BYTES), (User::admin(), REFUSED_BYTES)]
+        {
+            let sent = AtomicUsize::new(0);
+            let endless = stream::repeat_with(|| {
+                sent.fetch_add(piece.len(), Ordering::Relaxed);
+                Ok::<_, std::io::Error>(Frame::data(piece.clone()))
+            });
+            discard(StreamBody::new(endless), &user, Duration::MAX).await;
+            assert_eq!(sent.into_inner(), most_bytes, "{}", user.name);
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Requests as metrics and traces see them: from outside of all that answers them, to the last byte of their answer.
+//!
+//! Labels are made of what is served and of nothing that a client says, and of a stranger's request not even that. Strangers are
+//! not traced.
+
+mod counts;
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use http::Request;
+use http_body_util::BodyExt as _;
+use hyper::body::Body as _;
+use podium_telemetry::OTHER;
+use podium_telemetry::spans::{Span, Spans};
+
+use super::Server;
+use super::response::Reply;
+use crate::audit::annotations::cut;
+use crate::authentication::User;
+use crate::host_traits::{IdSource as _, SystemIds};
+use crate::registry::Resources;
+use crate::request_info::{Object, RequestInfo, ServedBy};
+
+use counts::{Counts, RequestLabels};
+
+/// What proxies say of a client that has gone before its answer.
+const GONE: u16 = 499;
+/// Of what a client says freely, in a span. No name is longer.
+const TEXT_BYTES: usize = 256;
+/// Paths of no resource that are told apart, by what they begin with.
+const PATHS: [&str; 8] =
+    ["/apis", "/api", "/healthz", "/livez", "/metrics", "/openapi", "/readyz", "/version"];
+
+/// What one server knows of its requests.
+#[derive(Default)]
+pub(super) struct RequestMetrics {
+    pub(super) counts: Counts,
+    pub(super) spans: OnceLock<Arc<Spans>>,
+}
+
+/// A request under way. It is counted when this is dropped.
+pub(super) struct RequestTimer {
+    meter: Arc<RequestMetrics>,
+    class: RequestLabels,
+    began: Instant,
+    code: u16,
+    span: Option<Box<Span>>,
+}
+
+/// There is no user where what the request shows proves nothing.
+pub(super) fn begin<Content>(
+    server: &Server,
+    request: &Request<Content>,
+    asked: &RequestInfo,
+    user: Option<&User>,
+) -> RequestTimer {
+    let user = user.filter(|user| !user.is_anonymous());
+    let mut class =
+        RequestLabels { verb: verb(asked), goes_on: asked.goes_on(), ..RequestLabels::default() };
+    match &asked.object {
+        Some(object) if user.is_some() => {
+            name(&mut class, asked, object, &server.pipeline.resources());
+        }
+        Some(_) => OTHER.clone_into(&mut class.resource),
+        None => {
+            let known = PATHS.into_iter().find(|front| asked.path.starts_with(*front));
+            class.subresource = known.unwrap_or(OTHER);
+        }
+    }
+    let meter = Arc::clone(&server.meter);
+    let span = meter.spans.get().zip(user).and_then(|it| span(it, request, asked, &class));
+    meter.counts.begin(&class);
+    RequestTimer { meter, class, began: Instant::now(), code: GONE, span }
+}
+
+impl RequestTimer {
+    /// Stays with an answer until that is all made.
+    pub(super) fn end(mut self, reply: Reply) -> Reply {
+        self.code = reply.status().as_u16();
+        if reply.body().size_hint().exact().is_some() {
+            return reply;
+        }
+        reply.map(|body| {
+            let passing = body.map_frame(move |frame| {
+                let _held = &self;
+                frame
+            });
+            passing.boxed_unsync()
+        })
+    }
+}
+
+impl Drop for RequestTimer {
+    fn drop(&mut self) {
+        let (time, code) = (self.began.elapsed(), self.code);
+        self.meter.counts.end(std::mem::take(&mut self.class), code, time);
+        if let Some((spans, span)) = self.meter.spans.get().zip(self.span.take()) {
+            spans.add(Span { time, code, ..*span });
+        }
+    }
+}
+
+/// As Kubernetes' metrics spell it.
+fn verb(asked: &RequestInfo) -> &'static str {
+    let part = asked.object.as_ref().map_or("", |it| &it.subresource);
+    match asked.verb.as_str() {
+        _ if matches!(part, "attach" | "exec" | "log" | "portforward" | "proxy") => "CONNECT",
+        "get" => "GET",
+        "list" => "LIST",
+        "watch" => "WATCH",
+        "create" | "post" => "POST",
+        "update" | "put" => "PUT",
+        "patch" => "PATCH",
+        "delete" | "deletecollection" => "DELETE",
+        _ => OTHER,
+    }
+}
+
+/// Names the resource, if it is served. What other servers have is not known here.
+fn name(class: &mut RequestLabels, asked: &RequestInfo, object: &Object, resources: &Resources) {
+    class.scope = match object {
+        _ if !object.name.is_empty() || asked.verb == "create" => "resource",
+        _ if !object.namespace.is_empty() => "namespace",
+        _ => "cluster",
+    };
+    let Object { api_group, api_version, .. } = object;
+    let served = resources.find(api_group, api_version, &object.resource);
+    if served.is_some() || asked.reader == ServedBy::Another {
+        (class.group, class.version) = (api_group.clone(), api_version.clone());
+    }
+    served.map_or(OTHER, |_| &object.resource).clone_into(&mut class.resource);
+    class.is_built_in = served.is_some_and(|it| it.definition.custom.is_none());
+    if !object.subresource.is_empty() {
+        let part = served.and_then(|it| it.subresource(&object.subresource));
+        class.subresource = part.map_or(OTHER, |it| it.name);
+    }
+}
+
+/// Without the query, in which `kubectl exec` has its command.
+fn span<Content>(
+    (spans, user): (&Arc<Spans>, &User),
+    request: &Request<Content>,
+    asked: &RequestInfo,
+    class: &RequestLabels,
+) -> Option<Box<Span>> {
+    let parent = request.headers().get("traceparent").and_then(|it| it.to_str().ok());
+    let ids = spans.sample(parent, || SystemIds.random())?;
+    let about = match (class.resource.as_str(), class.subresource) {
+        ("", path) => path.to_owned(),
+        (resource, "") => resource.to_owned(),
+        (resource, part) => format!("{resource}/{part}"),
+    };
+    let attributes = [
+        ("http.request.method", request.method().as_str()),
+        ("url.path", request.uri().path()),
+        ("url.scheme", "https"),
+        ("user.name", user.name.as_str()),
+        ("k8s.namespace.name", asked.object.as_ref().map_or("", |it| &it.namespace)),
+    ];
+    let attributes = attributes.into_iter().filter(|(_, text)| !text.is_empty());
+    Some(Box::new(Span {
+        ids,
+        name: format!("{} {about}", class.verb),
+        began: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
+        time: Duration::ZERO,
+        code: GONE,
+        attributes: attributes.map(|(key, text)| (key, cut(text, TEXT_BYTES).to_owned())).collect(),
+    }))
+}

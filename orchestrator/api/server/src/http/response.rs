@@ -1,0 +1,162 @@
+//! Answers.
+
+use std::io;
+
+use bytes::Bytes;
+use futures::Stream;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, IF_NONE_MATCH, RETRY_AFTER};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::Frame;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+use crate::audit::annotations::note;
+use crate::status::Status;
+
+use super::content::negotiate::Encoding;
+
+/// The body of every answer.
+pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
+/// An answer.
+pub type Reply = Response<Body>;
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const YAML: HeaderValue = HeaderValue::from_static("application/yaml");
+const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+
+fn whole(bytes: impl Into<Bytes>) -> Body {
+    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+}
+
+fn new(code: u16, content_type: HeaderValue, body: Body) -> Reply {
+    let mut reply = Response::new(body);
+    *reply.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let headers = reply.headers_mut();
+    headers.insert(CONTENT_TYPE, content_type);
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    reply
+}
+
+/// JSON with 200.
+pub(super) fn json(value: &Value) -> Reply {
+    new(200, JSON, whole(value.to_string()))
+}
+
+/// JSON bytes under a content type of their own.
+pub(super) fn bytes(content_type: HeaderValue, bytes: impl Into<Bytes>) -> Reply {
+    new(200, content_type, whole(bytes))
+}
+
+/// A value in the encoding that the client wants.
+pub(super) fn value(code: u16, encoding: Encoding, value: &Value) -> Reply {
+    match encoding {
+        Encoding::Json => new(code, JSON, whole(value.to_string())),
+        Encoding::Yaml => match serde_saphyr::to_string(value) {
+            Ok(yaml) => new(code, YAML, whole(yaml)),
+            Err(error) => status(&Status::internal(error)),
+        },
+    }
+}
+
+/// JSON that is there as bytes.
+pub(super) fn json_bytes(code: u16, bytes: Bytes) -> Reply {
+    new(code, JSON, whole(bytes))
+}
+
+/// JSON in pieces, as they are made.
+pub(super) fn json_stream(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Reply {
+    new(200, JSON, streamed(futures::StreamExt::map(pieces, Ok)))
+}
+
+/// Text in pieces; an error cuts the connection.
+pub(super) fn text_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
+    new(200, TEXT, streamed(pieces))
+}
+
+/// The same of bytes.
+pub(super) fn byte_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
+    new(200, HeaderValue::from_static("application/octet-stream"), streamed(pieces))
+}
+
+fn streamed(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
+    StreamBody::new(futures::TryStreamExt::map_ok(pieces, Frame::data)).boxed_unsync()
+}
+
+/// Text.
+pub(super) fn text(code: u16, text: impl Into<Bytes>) -> Reply {
+    new(code, TEXT, whole(text))
+}
+
+/// The path means nothing here.
+pub(super) fn nowhere() -> Reply {
+    text(404, "404 page not found\n")
+}
+
+/// Nothing but a code.
+pub(super) fn empty(code: u16) -> Reply {
+    let mut reply = Response::new(whole(Bytes::new()));
+    *reply.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    reply
+}
+
+/// Why a request was not carried out.
+pub(super) fn status(status: &Status) -> Reply {
+    refusal(status, Encoding::Json)
+}
+
+/// The same in the encoding that the client wants.
+pub(super) fn refusal(status: &Status, encoding: Encoding) -> Reply {
+    if status.code >= 500 {
+        tracing::warn!(code = status.code, message = status.message, "request failed");
+    }
+    note(|notes| notes.refused(status));
+    let mut reply = value(status.code, encoding, &status.to_json());
+    if let Some(seconds) = status.details.retry_after_seconds {
+        reply.headers_mut().insert(RETRY_AFTER, seconds.into());
+    }
+    reply
+}
+
+/// The tag of content, by which a client asks whether it is still the same.
+pub(super) fn tag(content: &[u8]) -> HeaderValue {
+    quoted(&hash(content))
+}
+
+/// The content's own name.
+pub(super) fn hash(content: &[u8]) -> String {
+    Sha256::digest(content).iter().map(|byte| format!("{byte:02X}")).collect()
+}
+
+/// A tag of letters and digits.
+pub(super) fn quoted(hash: &str) -> HeaderValue {
+    HeaderValue::from_str(&format!("\"{hash}\"")).unwrap_or(HeaderValue::from_static("\"\""))
+}
+
+/// Whether the client has what has this tag.
+pub(super) fn is_known(headers: &HeaderMap, tag: &HeaderValue) -> bool {
+    let tag = tag.to_str().unwrap_or_default();
+    let texts = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+    let mut known = texts.flat_map(|text| text.split(',')).map(str::trim);
+    // Whoever has passed it on packed has made the tag a weak one.
+    known.any(|known| known == "*" || known.strip_prefix("W/").unwrap_or(known) == tag)
+}
+
+/// Adds sentences for the client.
+pub(super) fn warn(reply: &mut Reply, warnings: &[String]) {
+    /// Some clients take no longer head than twice this.
+    const MOST_BYTES: usize = 32 * 1024;
+    let mut bytes = 0;
+    for warning in warnings {
+        bytes += warning.len();
+        if bytes > MOST_BYTES {
+            break;
+        }
+        let text: String = warning.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+        let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
+        if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
+            reply.headers_mut().append(http::header::WARNING, value);
+        }
+    }
+}

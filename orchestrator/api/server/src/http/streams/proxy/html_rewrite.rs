@@ -1,0 +1,364 @@
+//! HTML that passes by, with its links written anew. Only as much of it is held as one tag takes.
+
+use std::io::{self, Write as _};
+use std::mem::take;
+use std::ops::Range;
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::{GzDecoder, GzEncoder};
+use futures::stream;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame;
+
+use super::link_rewrite::LinkRewriter;
+use crate::http::response::Body;
+
+/// A longer tag passes as it is: it has a picture in it, and no use for links.
+const TAG_BYTES_MAX: usize = 16 * 1024;
+/// What is unpacked at once: it can become a thousand times as much.
+const PACKED_BYTES: usize = 256;
+/// What one piece may become, while its thread does nothing else. Honest pages grow tenfold, and pieces have some 100 kB.
+const UNPACKED_BYTES_MAX: usize = 8 << 20;
+/// Attributes that hold an address, whatever they stand at.
+const ADDRESSES: [&str; 15] = [
+    "action",
+    "background",
+    "cite",
+    "classid",
+    "codebase",
+    "data",
+    "formaction",
+    "href",
+    "icon",
+    "longdesc",
+    "manifest",
+    "poster",
+    "profile",
+    "src",
+    "usemap",
+];
+/// What ends a comment, and what ends elements in which nothing is a tag.
+const COMMENT_END: &[u8] = b"-->";
+const TEXT_ENDS: [&[u8]; 8] = [
+    b"</iframe",
+    b"</noembed",
+    b"</noframes",
+    b"</script",
+    b"</style",
+    b"</textarea",
+    b"</title",
+    b"</xmp",
+];
+
+/// How a page is packed.
+pub(super) enum ContentEncoding {
+    Plain,
+    Gzip(Box<Gzip>),
+}
+
+/// What has been unpacked stands in the one until it is taken out, and what has been packed in the other.
+pub(super) struct Gzip {
+    unpack: GzDecoder<Vec<u8>>,
+    pack: GzEncoder<Vec<u8>>,
+}
+
+impl ContentEncoding {
+    pub(super) fn gzip() -> Self {
+        Self::Gzip(Box::new(Gzip {
+            unpack: GzDecoder::new(Vec::new()),
+            pack: GzEncoder::new(Vec::new(), Compression::fast()),
+        }))
+    }
+}
+
+/// The body of a page whose links lead somewhere else.
+pub(super) fn rewritten(body: Body, links: LinkRewriter, coding: ContentEncoding) -> Body {
+    let page = HtmlRewriter { links, kept: Vec::new(), until: None };
+    let passing = Some((body, RewriteStream { page, coding }));
+    let pieces = stream::unfold(passing, |passing| async move {
+        let (mut body, mut passing) = passing?;
+        loop {
+            tokio::task::yield_now().await;
+            let piece = match body.frame().await {
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => passing.piece(&data),
+                    Err(trailers) => return Some((Ok(trailers), Some((body, passing)))),
+                },
+                Some(Err(error)) => return Some((Err(error), None)),
+                None => return Some((passing.end().map(framed), None)),
+            };
+            match piece {
+                Ok(piece) if piece.is_empty() => {}
+                Ok(piece) => return Some((Ok(framed(piece)), Some((body, passing)))),
+                Err(error) => return Some((Err(error), None)),
+            }
+        }
+    });
+    StreamBody::new(pieces).boxed_unsync()
+}
+
+fn framed(piece: Vec<u8>) -> Frame<Bytes> {
+    Frame::data(piece.into())
+}
+
+struct RewriteStream {
+    page: HtmlRewriter,
+    coding: ContentEncoding,
+}
+
+impl RewriteStream {
+    fn piece(&mut self, piece: &[u8]) -> io::Result<Vec<u8>> {
+        let ContentEncoding::Gzip(coding) = &mut self.coding else {
+            return Ok(self.page.piece(piece));
+        };
+        let Gzip { unpack, pack } = &mut **coding;
+        let mut unpacked_bytes = 0;
+        for part in piece.chunks(PACKED_BYTES) {
+            unpack.write_all(part)?;
+            unpack.flush()?;
+            unpacked_bytes += unpack.get_ref().len();
+            if unpacked_bytes > UNPACKED_BYTES_MAX {
+                return Err(io::Error::other("the page unpacks to too much"));
+            }
+            pack.write_all(&self.page.piece(&take(unpack.get_mut())))?;
+        }
+        Ok(take(pack.get_mut()))
+    }
+
+    fn end(self) -> io::Result<Vec<u8>> {
+        let Self { mut page, coding } = self;
+        let ContentEncoding::Gzip(coding) = coding else { return Ok(page.kept) };
+        let Gzip { unpack, mut pack } = *coding;
+        let last = page.piece(&unpack.finish()?);
+        pack.write_all(&last)?;
+        pack.write_all(&page.kept)?;
+        pack.finish()
+    }
+}
+
+/// What has been seen of a page.
+struct HtmlRewriter {
+    links: LinkRewriter,
+    /// The beginning of something whose end has not come yet.
+    kept: Vec<u8>,
+    /// Up to these letters nothing is a tag.
+    until: Option<&'static [u8]>,
+}
+
+impl HtmlRewriter {
+    /// Takes the next piece, and gives what can go on.
+    fn piece(&mut self, piece: &[u8]) -> Vec<u8> {
+        self.kept.extend_from_slice(piece);
+        let bytes = take(&mut self.kept);
+        let mut out = Vec::with_capacity(bytes.len());
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let length = self.next(rest, &mut out);
+            if length == 0 {
+                break;
+            }
+            rest = &rest[length..];
+        }
+        self.kept = rest.to_vec();
+        out
+    }
+
+    /// Writes what stands at the beginning, and says how long that was; 0 if its end has to be waited for.
+    fn next(&mut self, rest: &[u8], out: &mut Vec<u8>) -> usize {
+        let write = |out: &mut Vec<u8>, length: usize| {
+            out.extend_from_slice(&rest[..length]);
+            length
+        };
+        if let Some(end) = self.until {
+            let found = rest.windows(end.len()).position(|part| part.eq_ignore_ascii_case(end));
+            if found.is_some() {
+                self.until = None;
+            }
+            // The end may have begun.
+            let length = found.unwrap_or((rest.len() + 1).saturating_sub(end.len()));
+            return match (length, found) {
+                // A comment's end is part of it, and an element's is a tag like others.
+                (_, Some(at)) if end == COMMENT_END => write(out, at + end.len()),
+                (0, Some(_)) => self.next(rest, out),
+                _ => write(out, length),
+            };
+        }
+        if rest[0] != b'<' {
+            let text = rest.iter().position(|byte| *byte == b'<');
+            return write(out, text.unwrap_or(rest.len()));
+        }
+        if rest.starts_with(b"<!--") {
+            self.until = Some(COMMENT_END);
+            return write(out, 4);
+        }
+        if b"<!--".starts_with(rest) {
+            return 0;
+        }
+        if !rest[1].is_ascii_alphabetic() {
+            return write(out, 1);
+        }
+        match Tag::read(rest) {
+            Some(tag) => {
+                self.until = TEXT_ENDS
+                    .into_iter()
+                    .find(|end| end[2..].eq_ignore_ascii_case(&rest[1..tag.name_end]));
+                self.tag(&rest[..tag.end], &tag, out);
+                tag.end
+            }
+            // All of it: to look again behind each `<` would take the square of its length.
+            None if rest.len() > TAG_BYTES_MAX => write(out, rest.len()),
+            None => 0,
+        }
+    }
+
+    fn tag(&self, bytes: &[u8], tag: &Tag, out: &mut Vec<u8>) {
+        let mut written = 0;
+        for (name, value) in &tag.attributes {
+            let name = &bytes[name.clone()];
+            if !ADDRESSES.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes())) {
+                continue;
+            }
+            let link = std::str::from_utf8(&bytes[value.clone()]).ok();
+            if let Some(through) = link.and_then(|link| self.links.through(link)) {
+                out.extend_from_slice(&bytes[written..value.start]);
+                out.extend_from_slice(through.as_bytes());
+                written = value.end;
+            }
+        }
+        out.extend_from_slice(&bytes[written..]);
+    }
+}
+
+/// Lets a page pass in pieces, for the fuzzer.
+pub(in crate::http) fn pass(pieces: &[&[u8]]) {
+    let links = LinkRewriter::new("/folder".to_owned(), ["site".to_owned(), String::new()]);
+    let mut page = HtmlRewriter { links, kept: Vec::new(), until: None };
+    for piece in pieces {
+        page.piece(piece);
+    }
+}
+
+/// Where the parts of a tag stand.
+struct Tag {
+    name_end: usize,
+    /// Names and values.
+    attributes: Vec<(Range<usize>, Range<usize>)>,
+    /// Behind its `>`.
+    end: usize,
+}
+
+impl Tag {
+    /// Reads a tag that begins with `<` and a letter; `None` if it does not end here.
+    fn read(bytes: &[u8]) -> Option<Self> {
+        let find = |from: usize, is_it: &dyn Fn(u8) -> bool| {
+            let found = bytes.get(from..)?.iter().position(|byte| is_it(*byte))?;
+            Some(from + found)
+        };
+        let is_space = |byte: u8| byte.is_ascii_whitespace();
+        let name_end = find(1, &|byte| is_space(byte) || b"/>".contains(&byte))?;
+        let (mut at, mut attributes) = (name_end, Vec::new());
+        loop {
+            at = find(at, &|byte| !is_space(byte) && byte != b'/')?;
+            if bytes[at] == b'>' {
+                return Some(Self { name_end, attributes, end: at + 1 });
+            }
+            // A name may begin with an equals sign, and not hold one.
+            let end = find(at + 1, &|byte| is_space(byte) || b"/>=".contains(&byte))?;
+            let name = at..end;
+            at = find(end, &|byte| !is_space(byte))?;
+            if bytes[at] != b'=' {
+                continue;
+            }
+            let start = find(at + 1, &|byte| !is_space(byte))?;
+            let value = match bytes[start] {
+                quote @ (b'"' | b'\'') => {
+                    let end = find(start + 1, &|byte| byte == quote)?;
+                    at = end + 1;
+                    start + 1..end
+                }
+                _ => {
+                    at = find(start, &|byte| is_space(byte) || byte == b'>')?;
+                    start..at
+                }
+            };
+            attributes.push((name, value));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+
+    use flate2::read;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn page() -> HtmlRewriter {
+        let links = LinkRewriter::new("/p".to_owned(), ["own".to_owned(), String::new()]);
+        HtmlRewriter { links, kept: Vec::new(), until: None }
+    }
+
+    /// What becomes of a page that comes in pieces of this size.
+    fn cut(html: &str, size: usize, coding: ContentEncoding) -> Vec<u8> {
+        let mut passing = RewriteStream { page: page(), coding };
+        let mut out = Vec::new();
+        for piece in html.as_bytes().chunks(size) {
+            out.extend(passing.piece(piece).expect("written"));
+        }
+        out.extend(passing.end().expect("written"));
+        out
+    }
+
+    const PAGE: &str = r##"<!DOCTYPE html><html><title><a href="/t"></title><!-- <a href="/c"> -- > -->
+        <a href="/rewriteme">test</a> <A title='a > b' HREF = '/b?x=1&amp;y' >, <img/src=/i.png alt="/alt">
+        <script src="/s.js">if (a < b) { say('<a href="/q">') }</script><a href=relative><a href="//other/x">
+        <form action="http://own/f"><a =x href><br/> 1 < 2 <a href="#top">"##;
+    const REWRITTEN: &str = r##"<!DOCTYPE html><html><title><a href="/t"></title><!-- <a href="/c"> -- > -->
+        <a href="/p/rewriteme">test</a> <A title='a > b' HREF = '/p/b?x=1&amp;y' >, <img/src=/p/i.png alt="/alt">
+        <script src="/p/s.js">if (a < b) { say('<a href="/q">') }</script><a href=relative><a href="//other/x">
+        <form action="/p/f"><a =x href><br/> 1 < 2 <a href="#top">"##;
+
+    #[test]
+    fn links_are_written_anew_wherever_the_page_is_cut() {
+        for size in 1..PAGE.len() + 1 {
+            let passed = String::from_utf8(cut(PAGE, size, ContentEncoding::Plain)).expect("text");
+            assert_eq!(passed, REWRITTEN, "{size}");
+        }
+    }
+
+    #[test]
+    fn a_packed_page_stays_packed() {
+        let mut packed = Vec::new();
+        read::GzEncoder::new(PAGE.as_bytes(), Compression::best())
+            .read_to_end(&mut packed)
+            .expect("packed");
+        let mut passing = RewriteStream { page: page(), coding: ContentEncoding::gzip() };
+        let mut out = Vec::new();
+        for piece in packed.chunks(50) {
+            out.extend(passing.piece(piece).expect("written"));
+        }
+        out.extend(passing.end().expect("written"));
+        let mut unpacked = String::new();
+        read::GzDecoder::new(&out[..]).read_to_string(&mut unpacked).expect("packed");
+        assert_eq!(unpacked, REWRITTEN);
+    }
+
+    #[test]
+    fn what_never_ends_is_not_kept_for_ever() {
+        let mut page = page();
+        let endless = format!("<a title=\"{}", "<a".repeat(TAG_BYTES_MAX));
+        assert_eq!(page.piece(endless.as_bytes()), endless.as_bytes());
+        assert_eq!(page.kept, b"");
+    }
+
+    proptest! {
+        #[test]
+        // No attribute with a link is made of these letters.
+        fn pages_without_links_pass_unchanged(html in "[xyz<>!/= \"'-]{0,80}", size in 1usize..9) {
+            prop_assert_eq!(cut(&html, size, ContentEncoding::Plain), html.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Links in what pods answer. A pod takes itself for the whole of its site; for the client it is a folder of this one.
+
+/// Knows the way back to a pod.
+#[derive(Debug, Clone)]
+pub(super) struct LinkRewriter {
+    /// The folder: `/api/v1/namespaces/a/pods/b/proxy`.
+    front: String,
+    /// What the pod may call its own site.
+    hosts: [String; 2],
+}
+
+impl LinkRewriter {
+    pub(super) fn new(front: String, hosts: [String; 2]) -> Self {
+        Self { front, hosts }
+    }
+
+    /// The link as it has to be for the client; `None` if it is right as it is: relative, of another site, or made by a pod that knows.
+    pub(super) fn through(&self, link: &str) -> Option<String> {
+        let path = self.own_path(link)?;
+        let knows = path.strip_prefix(&*self.front);
+        if knows.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#'])) {
+            return None;
+        }
+        let slash = if path.starts_with('/') { "" } else { "/" };
+        Some(format!("{}{slash}{path}", self.front))
+    }
+
+    /// What stands behind the name of the pod's own site.
+    fn own_path<'a>(&self, link: &'a str) -> Option<&'a str> {
+        let behind = |scheme: &str| {
+            let (start, rest) = link.split_at_checked(scheme.len())?;
+            start.eq_ignore_ascii_case(scheme).then_some(rest)
+        };
+        let Some(site) = behind("http://").or_else(|| behind("https://")).or_else(|| behind("//"))
+        else {
+            return link.starts_with('/').then_some(link);
+        };
+        let (host, path) = site.split_at(site.find(['/', '?', '#']).unwrap_or(site.len()));
+        self.hosts.iter().any(|own| !own.is_empty() && own == host).then_some(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_lead_through_the_proxy_again() {
+        let hosts = ["localhost:6443".to_owned(), "10.244.0.7:80".to_owned()];
+        let links = LinkRewriter::new("/api/v1/pods/p/proxy".to_owned(), hosts);
+        for (link, expected) in [
+            ("/", Some("/api/v1/pods/p/proxy/")),
+            ("/a/b?c=/d#e", Some("/api/v1/pods/p/proxy/a/b?c=/d#e")),
+            ("/api/v1/pods/p/proxyx", Some("/api/v1/pods/p/proxy/api/v1/pods/p/proxyx")),
+            ("http://localhost:6443/a", Some("/api/v1/pods/p/proxy/a")),
+            ("HTTPS://10.244.0.7:80?a", Some("/api/v1/pods/p/proxy/?a")),
+            ("//localhost:6443", Some("/api/v1/pods/p/proxy/")),
+            ("/api/v1/pods/p/proxy", None),
+            ("/api/v1/pods/p/proxy/a", None),
+            ("a/b", None),
+            ("#a", None),
+            ("", None),
+            ("//evil.example/a", None),
+            ("https://localhost/a", None),
+            ("mailto:a@b", None),
+        ] {
+            assert_eq!(links.through(link).as_deref(), expected, "{link}");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The Secrets that every node needs: certificates that Ingresses and Gateways of Podium's classes name, and may name.
+//!
+//! A Secret of another type than [`SECRET_TYPE`] is never among them, whoever names it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock};
+
+use podium_store::{Record, View};
+use podium_types::gateway::{CHARTERING, GatewayScope, SECRET_TYPE, WITH_SECRETS};
+use podium_types::{GroupResource, ObjectKey};
+use serde_json::Value;
+
+static OF_NAMERS: LazyLock<[String; 2]> = LazyLock::new(|| WITH_SECRETS.each_ref().map(prefix));
+static OF_CHARTER: LazyLock<[String; 3]> = LazyLock::new(|| CHARTERING.each_ref().map(prefix));
+
+/// See the module. All keys are those of the store.
+#[derive(Debug, Default)]
+pub(super) struct Certificates {
+    /// What each object names.
+    named_by: BTreeMap<Arc<str>, Vec<Arc<str>>>,
+    /// All that are named, and whether each is there and a certificate.
+    named: BTreeMap<Arc<str>, bool>,
+}
+
+impl Certificates {
+    /// As of a view.
+    pub(super) fn of(view: &View) -> Self {
+        let mut all = Self::default();
+        all.read(view, OF_NAMERS.iter().flat_map(|prefix| view.range(prefix)));
+        all.settle(view);
+        all
+    }
+
+    /// The keys of all.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.named.iter().filter(|(_, counts)| **counts).map(|(key, _)| key)
+    }
+
+    /// Whether this is one.
+    pub(super) fn include(&self, key: &str) -> bool {
+        self.named.get(key) == Some(&true)
+    }
+
+    /// Something has happened to a key. Gives the Secrets that have come or gone by it.
+    pub(super) fn observe(&mut self, key: &Arc<str>, view: &View) -> Vec<Arc<str>> {
+        let is_among = |prefixes: &[String]| prefixes.iter().any(|it| key.starts_with(it));
+        if let Some(counted) = self.named.get_mut(key) {
+            let counts = is_certificate(view, key);
+            let is_news = std::mem::replace(counted, counts) != counts;
+            return is_news.then(|| Arc::clone(key)).into_iter().collect();
+        }
+        if !is_among(&*OF_NAMERS) && !is_among(&*OF_CHARTER) {
+            return Vec::new();
+        }
+        let before: BTreeSet<Arc<str>> = self.keys().cloned().collect();
+        if is_among(&*OF_NAMERS) {
+            self.named_by.remove(key);
+            self.read(view, view.get(key).into_iter());
+            self.settle(view);
+        } else {
+            *self = Self::of(view);
+        }
+        before.symmetric_difference(&self.keys().cloned().collect()).cloned().collect()
+    }
+
+    fn read<'a>(&mut self, view: &View, records: impl Iterator<Item = &'a Arc<Record>>) {
+        let mut charter = None;
+        for record in records {
+            let Some(key) = ObjectKey::parse(&record.key) else { continue };
+            let charter = charter.get_or_insert_with(|| {
+                GatewayScope::read(|of| view.range(&prefix(of)).map(|it| parse(it)).collect())
+            });
+            let secrets = charter.secrets(&key.resource, &parse(record));
+            let secrets = secrets.iter().map(|secret| secret.storage_key().into());
+            self.named_by.insert(Arc::clone(&record.key), secrets.collect());
+        }
+    }
+
+    fn settle(&mut self, view: &View) {
+        let known = std::mem::take(&mut self.named);
+        for key in self.named_by.values().flatten() {
+            let counts = known.get(key).copied().unwrap_or_else(|| is_certificate(view, key));
+            self.named.insert(Arc::clone(key), counts);
+        }
+    }
+}
+
+fn prefix(resource: &GroupResource) -> String {
+    ObjectKey::prefix(resource, None)
+}
+
+fn parse(record: &Record) -> Value {
+    serde_json::from_slice(&record.value).unwrap_or_default()
+}
+
+fn is_certificate(view: &View, key: &str) -> bool {
+    view.get(key).is_some_and(|secret| parse(secret)["type"] == SECRET_TYPE)
+}

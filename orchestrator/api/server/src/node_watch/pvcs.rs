@@ -1,0 +1,66 @@
+//! What comes to a node with the claims of its pods ([`podium_types::node_scope::pvcs`]), kept true as they are bound.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use podium_store::View;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_types::node_scope::pvcs;
+
+use super::Keys;
+use crate::stored_objects::lookup;
+
+static VOLUMES: LazyLock<String> =
+    LazyLock::new(|| ObjectKey::prefix(&resources::PERSISTENT_VOLUMES, None));
+
+/// If the key is a volume's, that of the claim which it is for.
+pub(super) fn holder(key: &str, view: &View) -> Option<Arc<str>> {
+    let volume = key.starts_with(&*VOLUMES).then(|| view.get(key))??;
+    let claim = pvcs::holder(&serde_json::from_slice(&volume.value).ok()?)?;
+    Some(claim.storage_key().into())
+}
+
+/// By the storage key of each claim of the node's pods, what it brings.
+#[derive(Debug, Default)]
+pub(super) struct PvcDependencies(BTreeMap<Arc<str>, Keys>);
+
+impl PvcDependencies {
+    /// Everything that some claim brings.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.0.values().flatten()
+    }
+
+    /// Goes on with the claims among all that the node's pods name.
+    pub(super) fn follow<'a>(
+        &mut self,
+        named: impl Iterator<Item = &'a Arc<str>>,
+        node: &str,
+        view: &View,
+    ) {
+        let prefix = ObjectKey::prefix(&resources::PERSISTENT_VOLUME_CLAIMS, None);
+        let claims: Keys = named.filter(|key| key.starts_with(&prefix)).cloned().collect();
+        self.0.retain(|claim, _| claims.contains(claim));
+        for claim in claims {
+            self.0.entry(claim).or_insert_with_key(|claim| brought(claim, node, view));
+        }
+    }
+
+    /// Looks anew at the claims that are stale, or bring something that is. Says whether one brings other things now.
+    pub(super) fn renew(&mut self, stale: &Keys, node: &str, view: &View) -> bool {
+        let mut differs = false;
+        for (claim, keys) in &mut self.0 {
+            if stale.contains(claim) || !keys.is_disjoint(stale) {
+                let now = brought(claim, node, view);
+                differs |= now != *keys;
+                *keys = now;
+            }
+        }
+        differs
+    }
+}
+
+fn brought(claim: &str, node: &str, view: &View) -> Keys {
+    let keys = ObjectKey::parse(claim).map(|claim| pvcs::brought(&claim, node, &lookup(view)));
+    keys.into_iter().flatten().map(|key| key.storage_key().into()).collect()
+}

@@ -1,0 +1,342 @@
+//! Reads what happens in the store, once for all nodes, and knows whom it concerns. Synchronous, and without a clock.
+//!
+//! Events only say which keys to look at: all is taken from one view, so all that is here is true of one revision.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock};
+use std::task::Waker;
+
+use futures::FutureExt as _;
+use podium_store::{Revision, StoreHandle, View};
+use podium_types::ObjectKey;
+use podium_types::node_scope::CLUSTER_WIDE;
+
+use super::batch::{BatchPart, WatchBatch};
+use super::broadcast::BroadcastLog;
+use super::certificates::Certificates;
+use super::scope::{NodeScope, Sources};
+use super::targeting::NodeTarget;
+use super::{FeedError, Keys, NodeDetail, projection, pvcs};
+
+/// All objects.
+pub(super) const ROOT: &str = "/registry/";
+
+static COMMON: LazyLock<Vec<String>> =
+    LazyLock::new(|| CLUSTER_WIDE.iter().map(|it| ObjectKey::prefix(it, None)).collect());
+
+/// A session of a node. One that has begun anew has two for a while.
+pub(super) type FollowerId = u64;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Router {
+    view: View,
+    common: BroadcastLog,
+    /// How far the common changes were when all were woken last: the number of the next, and the revision.
+    announced: (u64, Revision),
+    certificates: Certificates,
+    /// By their names, all nodes that follow or that anything is addressed to.
+    nodes: BTreeMap<String, NodeSubscription>,
+    followers: BTreeMap<FollowerId, Follower>,
+    /// Who follows a key by name.
+    naming: BTreeMap<Arc<str>, BTreeSet<FollowerId>>,
+    /// Who is told [`NodeDetail::Whole`].
+    thorough: BTreeSet<FollowerId>,
+    /// Of those who have news; they are woken when nobody has to wait for the router.
+    woken: Vec<Waker>,
+}
+
+#[derive(Debug, Default)]
+struct NodeSubscription {
+    keys: Keys,
+    followers: Vec<FollowerId>,
+}
+
+#[derive(Debug)]
+struct Follower {
+    share: NodeScope,
+    /// The number of the next common change that it needs; none before it was told anything.
+    cursor: Option<u64>,
+    /// Whether its own share may have changed since it was told last.
+    is_touched: bool,
+    waker: Option<Waker>,
+}
+
+impl Router {
+    /// One that knows nothing of its view yet: it is to [`Router::learn`] all of [`Router::first_keys`].
+    pub(super) fn new(view: View) -> Self {
+        Self {
+            common: BroadcastLog::new(),
+            announced: (0, view.revision()),
+            certificates: Certificates::of(&view),
+            view,
+            nodes: BTreeMap::new(),
+            followers: BTreeMap::new(),
+            naming: BTreeMap::new(),
+            thorough: BTreeSet::new(),
+            woken: Vec::new(),
+        }
+    }
+
+    pub(super) fn first_keys(&self) -> Vec<Arc<str>> {
+        let prefixes = COMMON.iter().map(String::as_str).chain(NodeTarget::prefixes());
+        let keys = prefixes.flat_map(|prefix| self.view.range(prefix)).map(|record| &record.key);
+        keys.chain(self.certificates.keys()).cloned().collect()
+    }
+
+    pub(super) fn followers(&self) -> usize {
+        self.followers.len()
+    }
+
+    pub(super) fn woken(&mut self) -> Vec<Waker> {
+        std::mem::take(&mut self.woken)
+    }
+
+    /// Goes on to what the store has applied, and gives that revision. `skipped` is for a planted bug.
+    ///
+    /// What the history has forgotten is found by comparing, so that no node has to begin anew for it.
+    pub(super) fn catch_up(&mut self, store: &dyn StoreHandle, skipped: u64) -> Revision {
+        let view = store.local();
+        if view.revision() > self.view.revision() {
+            let before = std::mem::replace(&mut self.view, view);
+            let after = Revision(before.revision().0.saturating_add(skipped));
+            let keys = written(store, after, self.view.revision());
+            for key in keys.unwrap_or_else(|| differences(&before, &self.view)) {
+                self.certify(&key);
+                self.learn(&key, &before);
+            }
+        }
+        self.view.revision()
+    }
+
+    /// A key holds something else than it did `before`.
+    pub(super) fn learn(&mut self, key: &Arc<str>, before: &View) {
+        if let Some(address) = NodeTarget::of(key) {
+            return self.readdress(key, address, before);
+        }
+        if projection::is_digested(key) {
+            self.digest(key);
+        } else if COMMON.iter().any(|it| key.starts_with(it)) || self.certificates.include(key) {
+            self.common.set(key, self.view.get(key).cloned());
+        }
+        self.tell_naming(key, NodeScope::touch);
+        if let Some(claim) = pvcs::holder(key, &self.view) {
+            self.tell_naming(&claim, NodeScope::touch);
+        }
+    }
+
+    fn digest(&mut self, key: &Arc<str>) {
+        let digest = self.view.get(key).map(|record| Arc::new(projection::of(record)));
+        let is_there = digest.is_some();
+        if digest.as_ref().map(|it| &it.value) != self.common.get(key).map(|it| &it.value) {
+            self.common.set(key, digest);
+        }
+        let tell = if is_there { NodeScope::touch } else { NodeScope::withdraw };
+        for id in &self.thorough {
+            touch(self.followers.get_mut(id), &mut self.woken, |share| tell(share, key));
+        }
+    }
+
+    /// Certificates may have come or gone with an object.
+    fn certify(&mut self, key: &Arc<str>) {
+        for secret in self.certificates.observe(key, &self.view) {
+            if self.certificates.include(&secret) {
+                self.common.set(&secret, self.view.get(&secret).cloned());
+            } else {
+                self.common.set(&secret, None);
+                self.tell_naming(&secret, NodeScope::lose);
+            }
+        }
+    }
+
+    fn tell_naming(&mut self, key: &Arc<str>, tell: fn(&mut NodeScope, &Arc<str>)) {
+        for id in self.naming.get(key).into_iter().flatten() {
+            touch(self.followers.get_mut(id), &mut self.woken, |share| tell(share, key));
+        }
+    }
+
+    fn readdress(&mut self, key: &Arc<str>, address: NodeTarget, before: &View) {
+        let nodes = |view: &View| view.get(key).map(|it| address.nodes(it)).unwrap_or_default();
+        let now = nodes(&self.view);
+        let mut stays = false;
+        for name in &now {
+            let node = self.nodes.entry(name.clone()).or_default();
+            stays = !node.keys.insert(Arc::clone(key));
+            for id in &node.followers {
+                touch(self.followers.get_mut(id), &mut self.woken, |share| share.touch(key));
+            }
+        }
+        // What has one node, and has it still, had no other.
+        if stays && address == NodeTarget::NodeName {
+            return;
+        }
+        for name in nodes(before).iter().filter(|name| !now.contains(name)) {
+            let Some(node) = self.nodes.get_mut(name) else { continue };
+            node.keys.remove(key);
+            for id in &node.followers {
+                touch(self.followers.get_mut(id), &mut self.woken, |share| share.withdraw(key));
+            }
+            self.tidy(name);
+        }
+    }
+
+    fn tidy(&mut self, name: &str) {
+        if self.nodes.get(name).is_some_and(|it| it.keys.is_empty() && it.followers.is_empty()) {
+            self.nodes.remove(name);
+        }
+    }
+
+    pub(super) fn join(&mut self, id: FollowerId, node: &str, detail: NodeDetail) {
+        let share = NodeScope::new(node, detail);
+        self.followers.insert(id, Follower { share, cursor: None, is_touched: true, waker: None });
+        self.nodes.entry(node.to_owned()).or_default().followers.push(id);
+        if detail == NodeDetail::Whole {
+            self.thorough.insert(id);
+        }
+    }
+
+    pub(super) fn leave(&mut self, id: FollowerId) {
+        let Some(Follower { share, .. }) = self.followers.remove(&id) else { return };
+        self.thorough.remove(&id);
+        for key in share.named() {
+            note_naming(&mut self.naming, key, id, false);
+        }
+        if let Some(node) = self.nodes.get_mut(share.node()) {
+            node.followers.retain(|other| *other != id);
+        }
+        self.tidy(share.node());
+    }
+
+    /// Whether something has changed for all since they were woken last.
+    pub(super) fn has_news(&self) -> bool {
+        self.common.end() > self.announced.0
+    }
+
+    /// Wakes all.
+    pub(super) fn announce(&mut self) {
+        self.common.seal();
+        self.announced = (self.common.end(), self.view.revision());
+        let slowest = self.followers.values().filter_map(|follower| follower.cursor).min();
+        self.common.forget_before(slowest.unwrap_or(u64::MAX));
+        self.woken.extend(self.followers.values_mut().filter_map(|it| it.waker.take()));
+    }
+
+    /// What a node is to be told now; if nothing, it is woken when there is something.
+    pub(super) fn poll(
+        &mut self,
+        id: FollowerId,
+        waker: &Waker,
+    ) -> Result<Option<WatchBatch>, FeedError> {
+        let follower = self.followers.get_mut(&id).ok_or(FeedError::Ended)?;
+        let (end, revision) = self.announced;
+        match follower.cursor.filter(|_| !follower.is_touched) {
+            None => self.tell(id).map(Some),
+            // No further than all others, so that it is told what they are.
+            Some(cursor) if cursor < end => {
+                let pieces = follower.logged(&self.common, cursor, end)?;
+                Ok(Some(WatchBatch { revision, is_whole: false, pieces }))
+            }
+            Some(_) => {
+                follower.waker = Some(waker.clone());
+                Ok(None)
+            }
+        }
+    }
+
+    /// All that takes a node to the router's revision.
+    pub(super) fn tell(&mut self, id: FollowerId) -> Result<WatchBatch, FeedError> {
+        let follower = self.followers.get_mut(&id).ok_or(FeedError::Ended)?;
+        let addressed = &self.nodes.get(follower.share.node()).ok_or(FeedError::Ended)?.keys;
+        let sources = Sources { view: &self.view, addressed, certificates: &self.certificates };
+        let (is_whole, end) = (follower.cursor.is_none(), self.common.end());
+        let mut pieces: Vec<BatchPart> = match follower.cursor {
+            None => {
+                follower.share.begin(sources);
+                self.common.pages().map(|page| follower.share.piece(page, 0)).collect()
+            }
+            Some(cursor) => {
+                let mut pieces = follower.logged(&self.common, cursor, end)?;
+                pieces.push(follower.share.sift(self.common.unsealed(cursor)));
+                pieces
+            }
+        };
+        (follower.cursor, follower.is_touched) = (Some(end), false);
+        let (own, renamed) = follower.share.changes(sources);
+        for key in &renamed {
+            note_naming(&mut self.naming, key, id, follower.share.named().contains(key));
+        }
+        pieces.push(BatchPart::Own(own));
+        pieces.retain(|piece| !piece.changes().is_empty());
+        Ok(WatchBatch { revision: self.view.revision(), is_whole, pieces })
+    }
+}
+
+impl Follower {
+    /// What the log's parcels have from one number to another, where the follower is afterwards.
+    fn logged(
+        &mut self,
+        common: &BroadcastLog,
+        from: u64,
+        to: u64,
+    ) -> Result<Vec<BatchPart>, FeedError> {
+        if !common.reaches(from) {
+            return Err(FeedError::Behind);
+        }
+        self.cursor = Some(to);
+        Ok(common.sealed(from, to).map(|(parcel, from)| self.share.piece(parcel, from)).collect())
+    }
+}
+
+fn touch(
+    follower: Option<&mut Follower>,
+    woken: &mut Vec<Waker>,
+    tell: impl FnOnce(&mut NodeScope),
+) {
+    if let Some(follower) = follower {
+        tell(&mut follower.share);
+        follower.is_touched = true;
+        woken.extend(follower.waker.take());
+    }
+}
+
+fn note_naming(
+    naming: &mut BTreeMap<Arc<str>, BTreeSet<FollowerId>>,
+    key: &Arc<str>,
+    id: FollowerId,
+    names: bool,
+) {
+    if names {
+        naming.entry(Arc::clone(key)).or_default().insert(id);
+    } else if naming.get_mut(key).is_some_and(|all| all.remove(&id) && all.is_empty()) {
+        naming.remove(key);
+    }
+}
+
+/// The keys that were written behind one revision and up to another, if the history still has them.
+fn written(store: &dyn StoreHandle, after: Revision, up_to: Revision) -> Option<Keys> {
+    let (mut watch, mut keys) = (store.watch(ROOT, after).ok()?, Keys::new());
+    while let Some(event) = watch.next().now_or_never() {
+        let event = event.ok()?;
+        if event.revision > up_to {
+            break;
+        }
+        keys.insert(Arc::clone(&event.key));
+    }
+    Some(keys)
+}
+
+/// The keys under which two views differ.
+fn differences(before: &View, now: &View) -> Keys {
+    let (mut old, mut keys) = (before.range(ROOT).peekable(), Keys::new());
+    for record in now.range(ROOT) {
+        while let Some(gone) = old.next_if(|old| old.key < record.key) {
+            keys.insert(Arc::clone(&gone.key));
+        }
+        let was = old.next_if(|old| old.key == record.key);
+        if was.is_none_or(|was| was.mod_revision != record.mod_revision) {
+            keys.insert(Arc::clone(&record.key));
+        }
+    }
+    keys.extend(old.map(|gone| Arc::clone(&gone.key)));
+    keys
+}

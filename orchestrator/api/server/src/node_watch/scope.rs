@@ -1,0 +1,200 @@
+//! What one node holds beside what all do.
+//!
+//! The router only says which keys to look at. What has become of them is found when the node is ready to be told, so however slow
+//! it is, no more waits for it than the keys of its share.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use podium_store::{CacheChange, Record, Revision, View};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, References, node_scope, object};
+use serde_json::Value;
+
+use super::batch::{BatchPart, SharedChanges, key_of};
+use super::certificates::Certificates;
+use super::pvcs::PvcDependencies;
+use super::{Keys, NodeDetail, projection, targeting};
+
+static PODS: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::PODS, None));
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct NodeScope {
+    node: String,
+    detail: NodeDetail,
+    /// The keys of its Node and its Machine.
+    itself: [Arc<str>; 2],
+    pods: BTreeMap<Arc<str>, Pod>,
+    brought: PvcDependencies,
+    /// All that it follows by key, whether there is such an object or not.
+    named: Keys,
+    /// What it has been sent, and of which revision.
+    held: BTreeMap<Arc<str>, Revision>,
+    /// What is to be looked at.
+    stale: Keys,
+}
+
+/// A pod of the node, and the keys that it refers to.
+#[derive(Debug)]
+struct Pod {
+    record: Arc<Record>,
+    names: Vec<Arc<str>>,
+}
+
+/// What a share is made of.
+#[derive(Clone, Copy)]
+pub(super) struct Sources<'a> {
+    pub(super) view: &'a View,
+    /// The objects that have the node for an address.
+    pub(super) addressed: &'a Keys,
+    pub(super) certificates: &'a Certificates,
+}
+
+impl NodeScope {
+    /// Of the node of this name; nothing has been sent.
+    pub(super) fn new(node: &str, detail: NodeDetail) -> Self {
+        let key = |resource| Arc::from(ObjectKey::new(resource, "", node).storage_key());
+        Self {
+            node: node.to_owned(),
+            detail,
+            itself: [resources::NODES, resources::MACHINES].map(key),
+            pods: BTreeMap::new(),
+            brought: PvcDependencies::default(),
+            named: Keys::new(),
+            held: BTreeMap::new(),
+            stale: Keys::new(),
+        }
+    }
+
+    pub(super) fn node(&self) -> &str {
+        &self.node
+    }
+
+    pub(super) fn named(&self) -> &Keys {
+        &self.named
+    }
+
+    /// All of the share is to be looked at.
+    pub(super) fn begin(&mut self, sources: Sources<'_>) {
+        self.stale.clone_from(sources.addressed);
+        if self.detail == NodeDetail::Whole {
+            let all =
+                projection::prefixes().into_iter().flat_map(|prefix| sources.view.range(prefix));
+            self.stale.extend(all.map(|record| Arc::clone(&record.key)));
+        }
+    }
+
+    /// Something may have become of a key.
+    pub(super) fn touch(&mut self, key: &Arc<str>) {
+        self.stale.insert(Arc::clone(key));
+    }
+
+    /// An object is the node's no more. One that came and went while the node did not listen leaves nothing.
+    pub(super) fn withdraw(&mut self, key: &Arc<str>) {
+        match self.held.contains_key(key) {
+            true => self.touch(key),
+            false => drop(self.stale.remove(key)),
+        }
+    }
+
+    /// All nodes are told to forget a key, which this one follows for a reason of its own.
+    pub(super) fn lose(&mut self, key: &Arc<str>) {
+        self.held.remove(key);
+        self.touch(key);
+    }
+
+    /// What the node is told of a parcel, from a place in it on: it gets no digest of what it holds whole.
+    pub(super) fn piece(&self, parcel: &Arc<SharedChanges>, from: usize) -> BatchPart {
+        let is_for_all = match self.detail {
+            NodeDetail::Digests => !self.itself.iter().any(|key| parcel.digests().contains(key)),
+            NodeDetail::Whole => parcel.digests().is_empty(),
+        };
+        match is_for_all && from == 0 {
+            true => BatchPart::Shared(Arc::clone(parcel)),
+            false => self.sift(&parcel.changes()[from..]),
+        }
+    }
+
+    /// The same of changes that are in no parcel.
+    pub(super) fn sift(&self, changes: &[CacheChange]) -> BatchPart {
+        BatchPart::Own(changes.iter().filter(|it| !self.holds_whole(key_of(it))).cloned().collect())
+    }
+
+    fn holds_whole(&self, key: &Arc<str>) -> bool {
+        match self.detail {
+            NodeDetail::Digests => self.itself.contains(key),
+            NodeDetail::Whole => projection::is_digested(key),
+        }
+    }
+
+    /// What has become of the stale keys, to be told behind what is common; and the keys that have come to be named, or ceased to.
+    pub(super) fn changes(&mut self, sources: Sources<'_>) -> (Vec<CacheChange>, Keys) {
+        let mut stale = std::mem::take(&mut self.stale);
+        let mut names_others = self.named.is_empty();
+        for key in stale.iter().filter(|key| key.starts_with(&*PODS)) {
+            let record = sources.addressed.get(key).and_then(|key| sources.view.get(key));
+            names_others |= self.read_pod(key, record);
+        }
+        names_others |= self.brought.renew(&stale, &self.node, sources.view);
+        let renamed = if names_others { self.name(sources.view) } else { Keys::new() };
+        stale.extend(renamed.iter().cloned());
+        let mut changes: Vec<_> = stale.iter().filter_map(|it| self.change(it, sources)).collect();
+        // What a pod needs is there before the pod is, and after it.
+        changes.sort_by_key(|change| match change {
+            CacheChange::Put(record) => u8::from(record.key.starts_with(&*PODS)),
+            CacheChange::Delete(key) => {
+                if key.starts_with(&*PODS) {
+                    2
+                } else {
+                    3
+                }
+            }
+        });
+        (changes, renamed)
+    }
+
+    /// Says whether the pod may refer to other things than it did. Mostly its status has changed, and it is not decoded.
+    fn read_pod(&mut self, key: &Arc<str>, record: Option<&Arc<Record>>) -> bool {
+        let Some(record) = record else { return self.pods.remove(key).is_some() };
+        if let Some(known) = self.pods.get_mut(key)
+            && targeting::spec(&known.record) == targeting::spec(record)
+        {
+            known.record = Arc::clone(record);
+            return false;
+        }
+        let pod: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        let mut names = References::of(&pod["spec"]).keys(object::namespace(&pod));
+        names.extend(node_scope::pvcs::of(&pod).iter().map(ObjectKey::storage_key));
+        let shared = |name: String| self.named.get(&*name).cloned().unwrap_or_else(|| name.into());
+        let names = names.into_iter().map(shared).collect();
+        self.pods.insert(Arc::clone(key), Pod { record: Arc::clone(record), names });
+        true
+    }
+
+    /// Finds anew what is followed by key; gives the difference.
+    fn name(&mut self, view: &View) -> Keys {
+        let of_pods = || self.pods.values().flat_map(|pod| &pod.names);
+        self.brought.follow(of_pods(), &self.node, view);
+        let named: Keys =
+            of_pods().chain(self.brought.keys()).chain(&self.itself).cloned().collect();
+        let renamed = named.symmetric_difference(&self.named).cloned().collect();
+        self.named = named;
+        renamed
+    }
+
+    fn change(&mut self, key: &Arc<str>, sources: Sources<'_>) -> Option<CacheChange> {
+        let follows =
+            sources.addressed.contains(key) || self.named.contains(key) || self.holds_whole(key);
+        match follows.then(|| sources.view.get(key)).flatten() {
+            Some(record) => {
+                let known = self.held.insert(Arc::clone(&record.key), record.mod_revision);
+                (known != Some(record.mod_revision)).then(|| CacheChange::Put(Arc::clone(record)))
+            }
+            None => {
+                let goes = self.held.remove(key).is_some() && !sources.certificates.include(key);
+                goes.then(|| CacheChange::Delete(Arc::clone(key)))
+            }
+        }
+    }
+}

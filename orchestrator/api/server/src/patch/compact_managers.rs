@@ -1,0 +1,186 @@
+//! Managers in brief.
+//!
+//! Most objects are written by one program, and their status by another: pods, ReplicaSets, slices, and whatever is made once. Told in
+//! full, their managers take half as much room again as they do themselves, in the memory of every voter. So where an entry owns all
+//! that there is of its part, only its name is stored, and its fields are told when the object is read. What is left out is what follows:
+//! the operation (Update), the version (the stored one), and the time if it is that of the creation.
+//!
+//! Either all entries of an object are brief, or none is.
+
+use std::borrow::Cow;
+
+use podium_types::resource::ResourceDefinition;
+use podium_types::{Kind, object};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::field_set::FieldSet;
+use super::field_set::serialize::{ManagerOperation, SerializedFields, tell};
+use super::managers::{Entry, FieldManager, Managers};
+
+/// How the list begins if its entries are brief; others begin with their version.
+pub(crate) const BEGINNING: &[u8] = br#"[{"manager":"#;
+
+const STATUS: &str = "status";
+
+/// An entry whose fields are all of its part.
+#[derive(Deserialize)]
+struct CompactEntry<'a> {
+    #[serde(borrow)]
+    manager: Cow<'a, str>,
+    #[serde(borrow, default)]
+    subresource: Cow<'a, str>,
+    #[serde(borrow, default)]
+    time: Cow<'a, str>,
+}
+
+/// The entries of an object that was made by one program.
+#[must_use]
+pub(crate) fn made_by(manager: &str) -> Value {
+    json!([{"manager": manager}])
+}
+
+/// Whether these entries are brief.
+fn is_brief(entries: &Value) -> bool {
+    entries
+        .get(0)
+        .is_some_and(|entry| entry.get("manager").is_some() && entry.get("operation").is_none())
+}
+
+/// The entries of an object behind a change by somebody to whom the part belongs already, or now; `None` if it takes more than a
+/// glance to tell. What a program of the cluster itself writes costs no more than this.
+pub(crate) fn touched(
+    entries: &Value,
+    author: &FieldManager<'_>,
+    changed: impl FnOnce() -> bool,
+) -> Option<Value> {
+    if !is_brief(entries) || !matches!(author.part, "" | STATUS) {
+        return None;
+    }
+    let mut list = entries.as_array()?.clone();
+    let part = |entry: &Value| entry["subresource"].as_str().unwrap_or_default() == author.part;
+    match list.iter_mut().find(|entry| part(entry)) {
+        Some(entry) if entry["manager"] != author.name => return None,
+        Some(entry) => {
+            if changed() {
+                entry["time"] = json!(author.time);
+            }
+        }
+        None if author.part.is_empty() => return None,
+        None => {
+            list.push(json!({"manager": author.name, "subresource": STATUS, "time": author.time}));
+        }
+    }
+    Some(list.into())
+}
+
+/// Who owns what of a stored object.
+#[must_use]
+pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers {
+    let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
+    let entries = object::at(object, &["metadata", "managedFields"]);
+    if !is_brief(entries) {
+        return Managers::read(kind.api_version(), entries).unwrap_or_default();
+    }
+    let told = tell(kind, apart, ManagerOperation::Written, object).unwrap_or_default();
+    let created = object::str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
+    let entry = |entry: &Value| {
+        let CompactEntry { manager, subresource, time } = CompactEntry::deserialize(entry).ok()?;
+        let time = if time.is_empty() { created } else { &*time };
+        let author = FieldManager { name: &manager, part: &subresource, time };
+        let entry = Entry::new(&author, false, FieldSet::of_told(of_part(&told, &subresource)));
+        (!entry.fields.is_empty()).then_some(entry)
+    };
+    Managers(entries.as_array().into_iter().flatten().filter_map(entry).collect())
+}
+
+/// What is to stand in an object as `metadata.managedFields`: in brief, if that says it all.
+#[must_use]
+pub(crate) fn noted(
+    definition: &ResourceDefinition,
+    managers: &Managers,
+    object: &Value,
+) -> Option<Value> {
+    let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
+    let in_full = || managers.to_json(kind.api_version());
+    let of = |part: &str| managers.0.iter().filter(|entry| entry.part == part).count() <= 1;
+    let plain =
+        |entry: &Entry| !entry.applies && (entry.part.is_empty() || apart && entry.part == STATUS);
+    if managers.is_empty() || !managers.0.iter().all(plain) || !of("") || !of(STATUS) {
+        return in_full();
+    }
+    let Ok(told) = tell(kind, apart, ManagerOperation::Written, object) else { return in_full() };
+    let all = |entry: &Entry| FieldSet::of_told(of_part(&told, &entry.part)) == entry.fields;
+    if !managers.0.iter().all(all) {
+        return in_full();
+    }
+    let created = object::str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
+    let mut entries: Vec<&Entry> = managers.0.iter().collect();
+    entries.sort_by_key(|entry| &entry.part);
+    let brief = |entry: &Entry| {
+        let mut brief = json!({"manager": entry.manager});
+        if !entry.part.is_empty() {
+            brief["subresource"] = json!(entry.part);
+        }
+        if entry.time != created {
+            brief["time"] = json!(entry.time);
+        }
+        brief
+    };
+    Some(entries.into_iter().map(brief).collect())
+}
+
+/// The entries of a new object: `asked` is what its author has written, `object` what the server has made of it.
+#[must_use]
+pub(crate) fn noted_of_new(
+    definition: &ResourceDefinition,
+    author: &FieldManager<'_>,
+    asked: &Value,
+    object: &Value,
+) -> Option<Value> {
+    let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
+    let told = |object: &Value| {
+        tell(kind, apart, ManagerOperation::Written, object).unwrap_or_default().main
+    };
+    let fields = told(asked);
+    if fields == told(object) {
+        return (fields != "{}").then(|| made_by(author.name));
+    }
+    let entry = Entry::new(author, false, FieldSet::of_told(&fields));
+    Managers(vec![entry]).to_json(kind.api_version())
+}
+
+/// Brief entries in full, as text: for the object in `bytes`, of this kind, made at that time.
+pub(crate) fn in_full(
+    kind: &Kind,
+    apart: bool,
+    entries: &[u8],
+    bytes: &[u8],
+    created: &str,
+) -> Option<String> {
+    let entries: Vec<CompactEntry<'_>> = serde_json::from_slice(entries).ok()?;
+    let object = &mut serde_json::Deserializer::from_slice(bytes);
+    let told = tell(kind, apart, ManagerOperation::Written, object).ok()?;
+    let mut text = "[".to_owned();
+    for CompactEntry { manager, subresource, time } in &entries {
+        let fields = of_part(&told, subresource);
+        if fields == "{}" {
+            continue;
+        }
+        if text.len() > 1 {
+            text.push(',');
+        }
+        let (version, manager) = (kind.api_version(), Value::from(&**manager));
+        let time = if time.is_empty() { created } else { &**time };
+        let part = if subresource.is_empty() { "" } else { r#""subresource":"status","# };
+        text.push_str(&format!(
+            r#"{{"apiVersion":"{version}","fieldsType":"FieldsV1","fieldsV1":{fields},"manager":{manager},"operation":"Update",{part}"time":"{time}"}}"#
+        ));
+    }
+    text.push(']');
+    Some(text)
+}
+
+fn of_part<'t>(told: &'t SerializedFields, part: &str) -> &'t str {
+    if part == STATUS { &told.status } else { &told.main }
+}

@@ -1,0 +1,142 @@
+//! IPv6 beside IPv4: whether the cluster has it, and which families a Service gets (KEP-563).
+//!
+//! IPv4 is every cluster's first family. It has IPv6 from the moment in which a ServiceCIDR says which addresses pods get, and for
+//! good. That object holds a claim, so there is never a second one.
+
+use podium_store::View;
+use podium_types::cidr::Cidr;
+use podium_types::kind::resources;
+use podium_types::kinds::networking::service_cidr::{self, POD_CIDR};
+use podium_types::validation::{Cause, CauseReason};
+use podium_types::{ObjectKey, object};
+use serde_json::{Value, json};
+
+use super::allocation::invalid;
+use super::served_object::parse;
+
+/// Held by the ServiceCIDR that has [`POD_CIDR`].
+pub(super) const CLAIM: &str = "/claims/family/ipv6";
+pub(super) const IPV4: &str = "IPv4";
+pub(super) const IPV6: &str = "IPv6";
+const POLICY: &str = "ipFamilyPolicy";
+const SINGLE: &str = "SingleStack";
+const PREFER: &str = "PreferDualStack";
+const REQUIRE: &str = "RequireDualStack";
+/// The lists that have an entry for each family, and what one entry and several are called.
+const LISTS: [(&str, &str, &str); 2] =
+    [("clusterIPs", "cluster IP", "cluster IPs"), ("ipFamilies", "IP family", "IP families")];
+
+/// The IPv6 range of pods; none in a cluster of IPv4 alone.
+pub(super) fn ipv6_pods(view: &View) -> Option<Cidr> {
+    all_ranges(view).iter().find_map(service_cidr::pod_range)
+}
+
+fn all_ranges(view: &View) -> Vec<Value> {
+    let prefix = ObjectKey::prefix(&resources::SERVICE_CIDRS, None);
+    view.range(&prefix).map(|record| parse(record)).collect()
+}
+
+/// A ServiceCIDR of IPv6 needs pods that have it, and shares no address with them.
+pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
+    let all = all_ranges(view);
+    if all.iter().any(|it| object::name(it) == object::name(object)) {
+        return None;
+    }
+    let services = service_cidr::ranges(object).find(|range| range.is_ipv6())?;
+    let field = format!("metadata.annotations[{POD_CIDR}]");
+    let pods = match (all.iter().find_map(service_cidr::pod_range), service_cidr::pod_range(object))
+    {
+        (Some(pods), None) | (None, Some(pods)) => pods,
+        (Some(pods), Some(other)) => {
+            let why = format!("pods have their IPv6 addresses from {pods} already");
+            return Some(invalid(&field, &json!(other.to_string()), &why));
+        }
+        // What is wrong with it is said by the kind's rules.
+        (None, None) if object::annotation(object, POD_CIDR).is_some() => return None,
+        (None, None) => {
+            let message = "Required value: the first range of IPv6 says which addresses pods get, (e.g. fd00:10:244::/64)";
+            return Some(Cause { reason: CauseReason::Required, field, message: message.into() });
+        }
+    };
+    let why = format!("overlaps the pods' addresses {pods}");
+    services.overlaps(pods).then(|| invalid("spec.cidrs", &json!([services.to_string()]), &why))
+}
+
+/// Completes a Service's `ipFamilyPolicy` and `ipFamilies`, and takes from `clusterIPs` what it gives up. `old`: the spec that is
+/// stored, or null. `dual`: whether the cluster has IPv6.
+pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Cause> {
+    let is_alone = spec["clusterIP"] == "None"
+        && spec["selector"].as_object().is_none_or(serde_json::Map::is_empty);
+    let policy =
+        [&*spec, old].into_iter().find_map(|it| it[POLICY].as_str().filter(|it| !it.is_empty()));
+    let policy = policy.unwrap_or(if is_alone { REQUIRE } else { SINGLE }).to_owned();
+    spec[POLICY] = json!(policy);
+    inherit(spec, old);
+    // What a Service has got stays as it is when the cluster gains a family.
+    let is_same = |field: &str| spec[field] == old[field];
+    if policy == PREFER && [POLICY, "type", "clusterIPs", "ipFamilies"].into_iter().all(is_same) {
+        return Ok(());
+    }
+    release(spec, old, &policy)?;
+    let mut families = object::list_at(spec, &["ipFamilies"]).to_vec();
+    let addresses = object::list_at(spec, &["clusterIPs"]).iter().filter_map(Value::as_str);
+    let implied = addresses.take_while(|it| *it != "None").skip(families.len());
+    families.extend(implied.map(|it| json!(if it.contains(':') { IPV6 } else { IPV4 })));
+    // One that has no address and selects no pod may name whatever its owner has endpoints of.
+    let has_both = dual || is_alone;
+    if !has_both && policy == REQUIRE {
+        let why = "this cluster is not configured for dual-stack services";
+        return Err(invalid("spec.ipFamilyPolicy", &json!(policy), why));
+    }
+    if let Some(index) = families.iter().position(|family| family == IPV6 && !has_both) {
+        let field = format!("spec.ipFamilies[{index}]");
+        return Err(invalid(&field, &json!(IPV6), "not configured on this cluster"));
+    }
+    if families.is_empty() {
+        families.push(json!(IPV4));
+    }
+    if has_both && policy != SINGLE && families.len() == 1 {
+        families.push(json!(if families[0] == IPV4 { IPV6 } else { IPV4 }));
+    }
+    spec["ipFamilies"] = families.into();
+    Ok(())
+}
+
+/// Makes `clusterIP` and its list agree where a client knows only one of them, and keeps families that it has left out.
+fn inherit(spec: &mut Value, old: &Value) {
+    let first = object::list_at(spec, &["clusterIPs"]).first().cloned();
+    let single = spec["clusterIP"].as_str().filter(|it| !it.is_empty()).map(Value::from);
+    match (single, first) {
+        (None, Some(first)) => spec["clusterIP"] = first,
+        (Some(single), None) => spec["clusterIPs"] = json!([single]),
+        (Some(single), Some(first))
+            if single != first && spec["clusterIPs"] == old["clusterIPs"] =>
+        {
+            spec["clusterIPs"] = json!([single]);
+        }
+        (None, None) | (Some(_), Some(_)) => {}
+    }
+    if object::list_at(spec, &["ipFamilies"]).is_empty() {
+        spec["ipFamilies"] = object::list_at(old, &["ipFamilies"]).into();
+    }
+}
+
+/// The second family goes when the policy says so, and only then.
+fn release(spec: &mut Value, old: &Value, policy: &str) -> Result<(), Cause> {
+    let refuse = |why: String| Err(invalid("spec.ipFamilyPolicy", &json!(policy), &why));
+    for (field, one, many) in LISTS {
+        let (now, before) = (object::list_at(spec, &[field]), object::list_at(old, &[field]));
+        if policy != SINGLE && now.len() == 1 && before.len() > 1 {
+            return refuse(format!("must be '{SINGLE}' to release the secondary {one}"));
+        }
+        if policy == SINGLE && now.len() > 1 {
+            if now != before {
+                return refuse(format!(
+                    "must be '{REQUIRE}' or '{PREFER}' when multiple {many} are specified"
+                ));
+            }
+            spec[field] = json!([before[0]]);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! Nodes' parts of the pod network: the config's, or the larger one of the PodNetwork.
+//!
+//! A small cluster gives the lowest part that is free, of the config's network first. A large one begins to look at a random place: that
+//! takes a few looks however many nodes there are, and machines that join at the same time do not want the same.
+//!
+//! A part beyond the config's network is given on the PodNetwork as it is, and changes one key on which each change of the PodNetwork
+//! rests. So no node gets a part of a network that is made smaller at the same time.
+
+use std::sync::Arc;
+
+use podium_store::{Guard, View};
+use podium_types::cidr::Cidr;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::pod_network;
+use podium_types::validation::Cause;
+use podium_types::{GroupResource, object};
+use serde_json::{Value, json};
+
+use super::allocation::{invalid, stored};
+use super::ip_families;
+use super::write::PendingWrite;
+
+const CLAIMS: &str = "/claims/pod-cidr/";
+/// Names the node that was the last to get a part beyond the config's network.
+const LAST_BEYOND: &str = "/claims/pod-network";
+/// Among so many nodes the lowest free part is looked for. It is what the usual network holds.
+const FEW: usize = 256;
+
+/// Pod addresses, and how they are divided among nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PodRange {
+    /// All of them, until a PodNetwork says more.
+    pub cidr: Cidr,
+    /// The prefix length of one node's part; not shorter than that of `cidr`.
+    pub node_prefix: u8,
+}
+
+impl PodRange {
+    /// All pod addresses that the cluster has in this view.
+    pub(crate) fn network(self, view: &View) -> Cidr {
+        let record = view.get(&pod_network::key().storage_key());
+        pod_network::in_force(self.cidr, record.map(|record| &record.value[..]))
+    }
+
+    /// Every node's part of a network, from one of them on and round again.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "the node prefix is validated, and `count` is not 0"
+    )]
+    fn parts(self, network: Cidr, from: u128) -> impl Iterator<Item = Cidr> {
+        let count = 1u64 << self.node_prefix.saturating_sub(network.prefix()).min(31);
+        let size = 1u32.checked_shl(32 - u32::from(self.node_prefix)).unwrap_or_default();
+        let from = (from % u128::from(count)) as u64;
+        let places = (from..count).chain(0..from);
+        places.map(move |place| Cidr::new(network.at(place as u32 * size), self.node_prefix))
+    }
+
+    /// The parts in the order in which they are tried. `taken`: how many nodes have one, or [`FEW`] if more do.
+    fn offers(self, network: Cidr, taken: usize, random: u128) -> impl Iterator<Item = Cidr> {
+        let (first, from) = if taken < FEW { (usize::MAX, 0) } else { (0, random) };
+        self.parts(self.cidr, 0).take(first).chain(self.parts(network, from))
+    }
+
+    fn free(self, view: &View, random: u128) -> Result<Cidr, Cause> {
+        let (network, taken) = (self.network(view), given(view).take(FEW).count());
+        let is_free = |part: &Cidr| view.get(&claim(&part.to_string())).is_none();
+        self.offers(network, taken, random).find(is_free).ok_or_else(|| {
+            let why = format!(
+                "all pod addresses are given to nodes: {network} is full; a PodNetwork makes it larger, as `podium why pod-network` tells"
+            );
+            invalid("spec.podCIDRs", &Value::Null, &why)
+        })
+    }
+}
+
+/// The key that the node holds which has this part.
+pub(super) fn claim(part: &str) -> String {
+    format!("{CLAIMS}{part}")
+}
+
+/// The parts that nodes have in IPv4.
+pub(crate) fn given(view: &View) -> impl Iterator<Item = Cidr> {
+    view.range(CLAIMS).filter_map(|record| part_of(&record.key))
+}
+
+fn part_of(claim: &str) -> Option<Cidr> {
+    claim.strip_prefix(CLAIMS)?.parse().ok().filter(|part: &Cidr| !part.is_ipv6())
+}
+
+/// Gives a Node a free part; one that it names must be free, or its own. A second one is the twin of the first in IPv6.
+pub(super) fn fill(
+    node: &mut Value,
+    pods: PodRange,
+    view: &View,
+    random: u128,
+) -> Result<(), Cause> {
+    let stored = stored(resources::NODES, node, view);
+    let owned = object::list_at(&stored, &["spec", "podCIDRs"]).to_vec();
+    let named = object::list_at(node, &["spec", "podCIDRs"]).to_vec();
+    if named.is_empty() {
+        let ranges = if owned.is_empty() {
+            vec![json!(pods.free(view, random)?.to_string())]
+        } else {
+            owned
+        };
+        let spec = object::child_mut(object::map_of(node), "spec");
+        spec.insert("podCIDR".to_owned(), ranges[0].clone());
+        spec.insert("podCIDRs".to_owned(), ranges.into());
+        return Ok(());
+    }
+    for range in named.iter().filter(|range| !owned.contains(range)) {
+        let text = range.as_str().unwrap_or_default();
+        if named.get(1) == Some(range) && twin(&named[0], view).as_deref() == Some(text) {
+            continue;
+        }
+        let network = pods.network(view);
+        let part = text.parse::<Cidr>().ok().filter(|part| network.holds(*part));
+        if part.is_none_or(|part| part.prefix() != pods.node_prefix || part.to_string() != text) {
+            let why = format!("must be a /{} of {network}", pods.node_prefix);
+            return Err(invalid("spec.podCIDRs", range, &why));
+        }
+        if view.get(&claim(text)).is_some() {
+            return Err(invalid("spec.podCIDRs", range, "belongs to another node"));
+        }
+    }
+    Ok(())
+}
+
+fn twin(part: &Value, view: &View) -> Option<String> {
+    Some(ip_families::ipv6_pods(view)?.twin(part.as_str()?.parse().ok()?)?.to_string())
+}
+
+/// Orders a transaction and changes of the network, if it is one of them, or if `owner` takes a part beyond the config's by it.
+pub(super) fn settle<'a>(
+    pods: PodRange,
+    (resource, owner): (&GroupResource, &Arc<str>),
+    mut claimed: impl Iterator<Item = &'a String>,
+    view: &View,
+    write: &mut PendingWrite,
+) {
+    let mut rest_on = |key: &str| match view.get(key) {
+        Some(record) => write.rest_on(record),
+        None => write.guard(Guard::Absent(key.into())),
+    };
+    if *resource == resources::POD_NETWORKS {
+        rest_on(LAST_BEYOND);
+    } else if claimed.any(|claim| part_of(claim).is_some_and(|part| !pods.cidr.holds(part))) {
+        rest_on(&pod_network::key().storage_key());
+        write.put(LAST_BEYOND.into(), owner.as_bytes().to_vec());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::{Cidr, FEW, PodRange};
+
+    fn cidr(text: &str) -> Cidr {
+        text.parse().expect("a range")
+    }
+
+    #[test]
+    fn pod_addresses_are_divided_from_the_lowest() {
+        let pods = PodRange { cidr: cidr("10.244.0.0/16"), node_prefix: 24 };
+        let parts = |network| pods.parts(cidr(network), 0).collect::<Vec<_>>();
+        let all = parts("10.244.0.0/16");
+        assert_eq!(
+            (all.len(), all[0], all[255]),
+            (256, cidr("10.244.0.0/24"), cidr("10.244.255.0/24"))
+        );
+        assert_eq!(parts("10.244.0.0/24"), [cidr("10.244.0.0/24")]);
+        assert_eq!(parts("10.0.0.0/8").len(), 65536);
+    }
+
+    #[test]
+    fn ten_thousand_nodes_find_their_parts_in_a_few_looks_each_and_the_last_one_is_found_too() {
+        let pods = PodRange { cidr: cidr("10.244.0.0/16"), node_prefix: 24 };
+        let (network, mut taken, mut looks) = (cidr("10.192.0.0/10"), BTreeSet::new(), 0);
+        let mut random = 1_u128;
+        for node in 0..1 << 14 {
+            random = random.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1);
+            let mut offers = pods.offers(network, node.min(FEW), random >> 64).enumerate();
+            let (tried, part) = offers.find(|(_, part)| !taken.contains(part)).expect("a part");
+            assert!(if node < FEW { pods.cidr } else { network }.holds(part), "{part}");
+            looks += if (FEW..10_000).contains(&node) { tried + 1 } else { 0 };
+            taken.insert(part);
+        }
+        assert!(looks < 100_000, "{looks}");
+        assert!(pods.offers(network, FEW, 7).all(|part| taken.contains(&part)));
+    }
+}

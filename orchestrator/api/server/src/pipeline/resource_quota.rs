@@ -1,0 +1,244 @@
+//! What the ResourceQuotas of a namespace allow. Their `status.used` is exact at every revision: whatever adds an object, takes
+//! one away or changes what it takes writes the sum in the same transaction.
+//!
+//! Two writers at once cannot both pass a limit, as the quota is a guard of both. A quota that is new, or limits something else than
+//! before, has no such sum yet. It is counted by the next who writes in its namespace, at the latest, and at once by whoever made it.
+//! Nothing goes unseen meanwhile: a quota that is not counted writes its namespace again, which is a guard of all that changes
+//! what is there, so whoever did not see the quota is refused and looks again; and whoever sees it writes it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+
+use podium_store::{Outcome, Record, View};
+use podium_types::kinds::resources;
+use podium_types::quantity::Quantity;
+use podium_types::quota;
+use podium_types::requirements::{ResourceAmounts, add, amounts};
+use podium_types::{GroupResource, ObjectKey, canonical, object};
+use serde_json::{Value, json};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+use super::served_object::parse;
+use super::write::PendingWrite;
+use super::{MOST_ATTEMPTS, Pipeline, Target};
+use crate::planted_bugs::Bug;
+use crate::status::Status;
+
+/// Who writes where a quota counts waits for those before: their guards would only refuse each other. Nothing but the store
+/// keeps anybody waiting: whoever admits an object may write others meanwhile.
+#[derive(Debug, Clone, Default)]
+pub(super) struct QuotaLocks(Arc<StdMutex<HashMap<String, Arc<Mutex<()>>>>>);
+
+/// Held until the write is done; `None` where nothing is counted.
+pub(super) type QuotaGuard = Option<OwnedMutexGuard<()>>;
+
+impl QuotaLocks {
+    /// Waits if the namespace has quotas.
+    pub(super) async fn take(&self, state: &View, namespace: &str) -> QuotaGuard {
+        if namespace.is_empty() || state.range(&quota::prefix(namespace)).next().is_none() {
+            return None;
+        }
+        let queue = {
+            let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            queues.retain(|_, queue| Arc::strong_count(queue) > 1);
+            Arc::clone(queues.entry(namespace.to_owned()).or_default())
+        };
+        Some(queue.lock_owned().await)
+    }
+}
+
+/// A quota, with what one transaction changes in it.
+struct Quota {
+    object: Value,
+    used: ResourceAmounts,
+    changed: bool,
+}
+
+impl Pipeline {
+    /// Adds to a write what it changes in the books of its namespace. A transaction changes those of one namespace only.
+    ///
+    /// # Errors
+    /// 403 if the object takes more than before, and more than there is.
+    pub(super) async fn charge(
+        &self,
+        target: &Target<'_>,
+        view: &View,
+        (old, new): (Option<&Value>, Option<&Value>),
+        write: &mut PendingWrite,
+    ) -> Result<(), Status> {
+        let resource = target.resource.stored_as();
+        let namespace = ObjectKey::of_namespace(target.namespace).storage_key();
+        let Some(namespace) = view.get(&namespace).filter(|_| target.resource.namespaced()) else {
+            return Ok(());
+        };
+        let is_quota = *resource == resources::RESOURCE_QUOTAS;
+        if is_quota && new.is_some_and(|quota| !is_counted(quota)) {
+            write.rest_on(namespace);
+            write.put(namespace.key.clone(), namespace.value.clone());
+        }
+        if let (Some(old), Some(new)) = (old, new)
+            && !quota::may_differ(resource, old, new)
+        {
+            return Ok(());
+        }
+        write.rest_on(namespace);
+        if write.turn.is_none() {
+            write.turn = self.turns.take(view, target.namespace).await;
+        }
+        let careless = self.config.bugs.has(Bug::QuotaWithoutGuard);
+        let newest =
+            if write.turn.is_some() && !careless { self.view().await? } else { view.clone() };
+        let itself =
+            new.or(old).filter(|_| is_quota).map(|quota| target.key_of(object::name(quota)));
+        let mut changed = Vec::new();
+        let quotas = quota::prefix(target.namespace);
+        for record in newest.range(&quotas).filter(|it| itself.as_deref() != Some(&*it.key)) {
+            let mut quota = self.quota(record, write, &newest);
+            quota.change(resource, old, new).map_err(|why| {
+                Status::forbidden(&target.resource.names, new.map_or("", object::name), &why)
+            })?;
+            if quota.changed {
+                changed.push((record, quota));
+            }
+        }
+        for (record, quota) in changed {
+            if !careless {
+                write.rest_on(record);
+            }
+            write.put(record.key.clone(), quota.encode());
+        }
+        Ok(())
+    }
+
+    /// Counts the quotas of a namespace that are not counted yet. If that fails, the next who writes there does it.
+    pub(super) async fn count_quotas(&self, namespace: &str) -> Result<(), Status> {
+        for _ in 0..MOST_ATTEMPTS {
+            let mut write = PendingWrite::default();
+            write.turn = self.turns.take(&self.view().await?, namespace).await;
+            let view = self.view().await?;
+            for record in view.range(&quota::prefix(namespace)) {
+                let quota = self.quota(record, &write, &view);
+                if quota.changed {
+                    write.rest_on(record);
+                    write.put(record.key.clone(), quota.encode());
+                }
+            }
+            if write.operations.is_empty() {
+                break;
+            }
+            if let Outcome::Committed { .. } = self.commit(write).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// A quota as it is stored, or as the transaction writes it so far; counted if it was not.
+    fn quota(&self, record: &Record, write: &PendingWrite, view: &View) -> Quota {
+        let written = write.value(&record.key).and_then(|value| serde_json::from_slice(value).ok());
+        let mut object = written.unwrap_or_else(|| parse(record));
+        let changed = !is_counted(&object);
+        if changed {
+            self.count(view, &mut object);
+        }
+        let used = amounts(object::at(&object, &["status", "used"]));
+        Quota { object, used, changed }
+    }
+
+    /// Gives a quota its status, of all that is there.
+    fn count(&self, view: &View, quota: &mut Value) {
+        let spec = object::at(quota, &["spec"]);
+        let limits = object::at(spec, &["hard"]);
+        let hard = amounts(limits);
+        let mut used: ResourceAmounts =
+            hard.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
+        for resource in self.resources().all_stored().filter(|it| it.namespaced()) {
+            if quota::concerns(&hard, &resource.names) {
+                let prefix = ObjectKey::prefix(&resource.names, Some(object::namespace(quota)));
+                for object in view.range(&prefix).map(|record| parse(record)) {
+                    add(&mut used, quota::taken(spec, &resource.names, &object));
+                }
+            }
+        }
+        let status = json!({"hard": limits, "used": printed(&used)});
+        object::map_of(quota).insert("status".to_owned(), status);
+    }
+}
+
+/// Keeps the status of a quota that limits what it did; any other has to be counted. Who writes a status (`is_status`) is believed the
+/// limits in it, until the next count.
+pub(super) fn keep_status(new: &mut Value, old: &Value, is_status: bool) {
+    let limits = object::at(new, &["status", "hard"]).clone();
+    let mut status = if new["spec"] == old["spec"] { old["status"].clone() } else { json!({}) };
+    if is_status && limits.is_object() && status.is_object() {
+        status["hard"] = limits;
+    }
+    object::map_of(new).insert("status".to_owned(), status);
+}
+
+fn is_counted(quota: &Value) -> bool {
+    let status = object::at(quota, &["status"]);
+    let limits = object::at(quota, &["spec", "hard"]);
+    !object::at(status, &["used"]).is_null()
+        && (limits.is_null() || object::at(status, &["hard"]) == limits)
+}
+
+impl Quota {
+    fn encode(mut self) -> Vec<u8> {
+        self.object["status"]["used"] = printed(&self.used);
+        canonical::encode(&self.object)
+    }
+
+    /// An object comes, goes or changes.
+    fn change(
+        &mut self,
+        resource: &GroupResource,
+        old: Option<&Value>,
+        new: Option<&Value>,
+    ) -> Result<(), String> {
+        let spec = object::at(&self.object, &["spec"]);
+        let taken = |object| quota::taken(spec, resource, object);
+        let (before, after) =
+            (old.map(taken).unwrap_or_default(), new.map(taken).unwrap_or_default());
+        if before == after {
+            return Ok(());
+        }
+        let name = object::name(&self.object);
+        let hard = amounts(object::at(spec, &["hard"]));
+        if let Some(pod) = new.filter(|_| old.is_none() && *resource == resources::PODS)
+            && let Some(missing) = quota::unsaid(&hard, object::at(pod, &["spec"]))
+        {
+            return Err(format!("failed quota: {name}: must specify {missing}"));
+        }
+        let mut more = ResourceAmounts::new();
+        let had = self.used.clone();
+        for name in before.keys().chain(after.keys()) {
+            let of = |amounts: &ResourceAmounts| amounts.get(name).copied().unwrap_or_default();
+            let sum = of(&had) + of(&after) - of(&before);
+            self.used.insert(name.clone(), sum.max(Quantity::ZERO));
+            if of(&after) > of(&before) && sum > of(&hard) {
+                more.insert(name.clone(), of(&after) - of(&before));
+            }
+        }
+        // A status that takes more tells of a size that was allowed once, and that the pod has.
+        let is_asked_for = old.zip(new).is_none_or(|(old, new)| old["spec"] != new["spec"]);
+        if !more.is_empty() && is_asked_for {
+            let of = |amounts: &ResourceAmounts| {
+                quota::list(&more.keys().map(|name| (name.clone(), amounts[name])).collect())
+            };
+            return Err(format!(
+                "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
+                of(&more),
+                of(&had),
+                of(&hard)
+            ));
+        }
+        self.changed = true;
+        Ok(())
+    }
+}
+
+fn printed(amounts: &ResourceAmounts) -> Value {
+    let each = amounts.iter().map(|(name, amount)| (name.clone(), amount.to_string()));
+    json!(each.collect::<BTreeMap<_, _>>())
+}

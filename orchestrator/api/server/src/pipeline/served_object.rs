@@ -1,0 +1,115 @@
+//! An object on its way out.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use podium_store::{Record, Revision};
+use podium_types::{Resource, object};
+use serde_json::Value;
+
+use super::splice;
+
+/// An object of a resource in its served form: read only when somebody has to look into it.
+#[derive(Debug, Clone)]
+pub struct ServedObject {
+    resource: Arc<Resource>,
+    form: Form,
+}
+
+#[derive(Debug, Clone)]
+enum Form {
+    /// As stored, to be shown at this revision.
+    Stored(Arc<Record>, Revision),
+    /// Made here.
+    Made(Arc<Value>),
+}
+
+impl ServedObject {
+    /// What a record holds, at its own revision.
+    #[must_use]
+    pub(super) fn record(resource: Arc<Resource>, record: Arc<Record>) -> Self {
+        let revision = record.mod_revision;
+        Self { resource, form: Form::Stored(record, revision) }
+    }
+
+    /// What a record held when it was removed, or left a selection, at that revision.
+    pub(super) fn at(resource: Arc<Resource>, record: Arc<Record>, revision: Revision) -> Self {
+        Self { resource, form: Form::Stored(record, revision) }
+    }
+
+    /// An object that is already in its served form.
+    #[must_use]
+    pub fn made(resource: Arc<Resource>, object: Value) -> Self {
+        Self { resource, form: Form::Made(Arc::new(object)) }
+    }
+
+    /// What it is of.
+    #[must_use]
+    pub fn resource(&self) -> &Arc<Resource> {
+        &self.resource
+    }
+
+    /// What it takes in the store; nothing of what was made here.
+    #[must_use]
+    pub fn stored_bytes(&self) -> usize {
+        match &self.form {
+            Form::Stored(record, _) => record.value.len(),
+            Form::Made(_) => 0,
+        }
+    }
+
+    /// The object, for parts of this program: who its managers are may be told in brief. Empty if the stored bytes are not JSON,
+    /// which only a damaged store has.
+    #[must_use]
+    pub fn value(&self) -> Value {
+        match &self.form {
+            Form::Made(value) => Value::clone(value),
+            Form::Stored(record, revision) => {
+                let mut stored = parse(record);
+                object::set_resource_version(&mut stored, Some(revision.0));
+                match self.resource.conversion() {
+                    Some(conversion) => (conversion.from_storage)(&stored),
+                    None => stored,
+                }
+            }
+        }
+    }
+
+    /// The same as bytes, for nodes.
+    #[must_use]
+    pub fn brief_json(&self) -> Bytes {
+        if let (Form::Stored(record, revision), None) = (&self.form, self.resource.conversion())
+            && let Some(bytes) = splice::in_brief(&record.value, revision.0)
+        {
+            return bytes.into();
+        }
+        self.value().to_string().into()
+    }
+
+    /// The object as clients see it; copied, not read, where the stored form is the served one.
+    #[must_use]
+    pub fn json(&self) -> Bytes {
+        if let (Form::Stored(record, revision), None) = (&self.form, self.resource.conversion())
+            && let Some(bytes) = splice::served(&record.value, Some(revision.0), &self.resource)
+        {
+            return bytes.into();
+        }
+        let text = match &self.form {
+            Form::Made(value) => value.to_string(),
+            Form::Stored(..) => self.value().to_string(),
+        };
+        splice::served(text.as_bytes(), None, &self.resource).map_or(text.into(), Bytes::from)
+    }
+
+    /// Its metadata, likewise.
+    #[must_use]
+    pub fn metadata_json(&self) -> Bytes {
+        let whole = self.json();
+        splice::metadata(&whole).map_or(Bytes::from_static(b"null"), |part| whole.slice_ref(part))
+    }
+}
+
+/// The stored object, without a resourceVersion.
+pub(super) fn parse(record: &Record) -> Value {
+    serde_json::from_slice(&record.value).unwrap_or_default()
+}

@@ -1,0 +1,127 @@
+//! A watch of custom objects: they may have to be converted before anybody can say whether they are meant, and it ends with the
+//! version that it is of.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Either, select};
+use podium_store::{Record, Watch};
+
+use super::{Change, Changes, WatchEvent};
+use crate::crd_conversion::Converter;
+use crate::pipeline::Pipeline;
+use crate::pipeline::read::Selection;
+use crate::registry::definition_key;
+use crate::status::Status;
+
+/// Changes that are there already are converted together, up to so much. It is kept until the client has read it.
+const TOGETHER_BYTES: usize = 64 * 1024;
+
+/// See the module.
+pub(super) struct CustomResourceWatch {
+    pipeline: Pipeline,
+    converter: Converter,
+    definition: Watch,
+    /// Kept here, so that whoever waits for it may give up and come again.
+    converting: Option<BoxFuture<'static, Result<VecDeque<WatchEvent>, Status>>>,
+    ready: VecDeque<WatchEvent>,
+}
+
+impl CustomResourceWatch {
+    pub(super) fn begin(pipeline: &Pipeline, selection: &Selection) -> Result<Self, Status> {
+        let (store, resource) = (pipeline.store(), selection.resource());
+        let definition =
+            store.watch(&definition_key(resource.stored_as()), store.local().revision());
+        Ok(Self {
+            pipeline: pipeline.clone(),
+            definition: definition.map_err(|error| Status::from_store(&error))?,
+            converter: pipeline.converter(resource)?,
+            converting: None,
+            ready: VecDeque::new(),
+        })
+    }
+
+    /// Whether events are on their way that a bookmark must not overtake.
+    pub(super) fn is_behind(&self) -> bool {
+        self.converting.is_some() || !self.ready.is_empty()
+    }
+
+    /// Waits until the events of all changes that were taken are out; gives the next of them.
+    pub(super) async fn due(&mut self) -> Result<Option<WatchEvent>, Status> {
+        if let Some(converting) = &mut self.converting {
+            let converted = converting.await;
+            self.converting = None;
+            self.ready = converted?;
+        }
+        if self.ready.is_empty() {
+            self.ready.shrink_to_fit();
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    /// Waits for changes, or for word of the definition; gives whether the watch goes on.
+    pub(super) async fn take(&mut self, changes: &mut Changes) -> Result<bool, Status> {
+        // By a schema that is gone, objects would be shown without what they have gained since.
+        let resources = self.pipeline.resources();
+        let present = resources.custom(self.converter.into.stored_as());
+        if present.is_some_and(|kind| !kind.has(&self.converter.into)) {
+            return Ok(false);
+        }
+        let first = match present {
+            // Who watches a kind that has gone is told first that its objects have.
+            None => match changes.next().now_or_never() {
+                Some(change) => change?,
+                None => return Ok(false),
+            },
+            Some(_) => {
+                match select(Box::pin(self.definition.next()), Box::pin(changes.next())).await {
+                    Either::Left((event, _)) => return Ok(event.is_ok()),
+                    Either::Right((change, _)) => change?,
+                }
+            }
+        };
+        let (mut bytes, mut taken) = (first.bytes(), vec![first]);
+        // An error comes again at the next call.
+        while bytes < TOGETHER_BYTES
+            && !changes.must_announce()
+            && let Some(Ok(change)) = changes.next().now_or_never()
+        {
+            bytes += change.bytes();
+            taken.push(change);
+        }
+        let converting = events(self.converter.clone(), changes.selection.clone(), taken);
+        self.converting = Some(converting.boxed());
+        Ok(true)
+    }
+}
+
+async fn events(
+    converter: Converter,
+    selection: Selection,
+    mut changes: Vec<Change>,
+) -> Result<VecDeque<WatchEvent>, Status> {
+    let mut records = Vec::new();
+    for change in &mut changes {
+        records.extend(needed(&selection, change).map(|record| Arc::clone(record)));
+    }
+    converter.records(&mut records).await?;
+    let (mut records, mut events) = (records.into_iter(), VecDeque::new());
+    for mut change in changes {
+        needed(&selection, &mut change).zip(&mut records).for_each(|(side, new)| *side = new);
+        let Change { before, after, revision } = change;
+        let meant = |side: Option<Arc<Record>>| side.filter(|record| selection.matches(record));
+        let change = Change { before: meant(before), after: meant(after), revision };
+        events.extend(change.event(selection.resource()));
+    }
+    Ok(events)
+}
+
+/// The sides of a change that are shown, or looked into.
+fn needed<'a>(
+    selection: &Selection,
+    change: &'a mut Change,
+) -> impl Iterator<Item = &'a mut Arc<Record>> + use<'a> {
+    let before = change.after.is_none() || !selection.is_everything();
+    change.before.iter_mut().filter(move |_| before).chain(&mut change.after)
+}

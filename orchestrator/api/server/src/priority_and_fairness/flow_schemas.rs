@@ -1,0 +1,261 @@
+//! FlowSchemas and PriorityLevelConfigurations as they count, and which of them a request belongs to.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use podium_store::Record;
+use podium_types::k8s::api::flowcontrol::v1::{
+    FlowSchemaSpec, NonResourcePolicyRule, PolicyRulesWithSubjects, ResourcePolicyRule, Subject,
+};
+use podium_types::kind::resources;
+use podium_types::kinds::flowcontrol::builtin;
+use podium_types::object::{self, i64_at};
+use podium_types::{ObjectKey, from_value};
+use serde_json::Value;
+
+use super::priority_level::LevelConfig;
+use crate::authentication::User;
+
+const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
+
+/// All that administrators have said.
+#[derive(Debug)]
+pub(crate) struct Policy {
+    /// In the order in which they are tried; none whose level is not there.
+    schemas: Vec<Schema>,
+    pub(super) levels: BTreeMap<Arc<str>, LevelConfig>,
+}
+
+/// A FlowSchema, with what is to be said of its level.
+#[derive(Debug)]
+pub(crate) struct Schema {
+    pub(crate) name: String,
+    pub(crate) uid: String,
+    pub(crate) level: Arc<str>,
+    pub(crate) level_uid: String,
+    pub(crate) is_exempt: bool,
+    spec: FlowSchemaSpec,
+}
+
+/// A request, as schemas see it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestDigest<'a> {
+    pub(crate) user: &'a User,
+    pub(crate) verb: &'a str,
+    pub(crate) about: RequestTarget<'a>,
+}
+
+/// What it is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestTarget<'a> {
+    /// `part` and `namespace` may be empty.
+    Objects {
+        group: &'a str,
+        resource: &'a str,
+        part: &'a str,
+        namespace: &'a str,
+    },
+    Path(&'a str),
+}
+
+impl Policy {
+    /// What these records of both kinds say. The mandatory objects count whether they are there or not.
+    pub(crate) fn read(records: &[Arc<Record>]) -> Self {
+        let stored = records.iter().filter_map(|record| {
+            Some((ObjectKey::parse(&record.key)?, serde_json::from_slice(&record.value).ok()?))
+        });
+        Self::of(stored)
+    }
+
+    fn of(stored: impl Iterator<Item = (ObjectKey, Value)>) -> Self {
+        let mandatory =
+            builtin::objects().into_iter().filter(|(key, _)| builtin::is_mandatory(&key.name));
+        let mut all: BTreeMap<ObjectKey, Value> = mandatory.collect();
+        all.extend(stored);
+        let of = |resource| all.iter().filter(move |(key, _)| key.resource == resource);
+        let schema = |(key, object): (&ObjectKey, &Value)| {
+            let spec: FlowSchemaSpec = from_value(&object["spec"]).ok()?;
+            let named = spec.priority_level_configuration.name.as_str();
+            let level = all.get(&ObjectKey::new(resources::PRIORITY_LEVELS, "", named))?;
+            Some(Schema {
+                name: key.name.clone(),
+                uid: object::uid(object).to_owned(),
+                level: named.into(),
+                level_uid: object::uid(level).to_owned(),
+                is_exempt: level["spec"]["type"] == "Exempt",
+                spec,
+            })
+        };
+        let mut schemas: Vec<Schema> = of(resources::FLOW_SCHEMAS).filter_map(schema).collect();
+        // Equals stay in the order of their names.
+        schemas.sort_by_key(|schema| schema.spec.matching_precedence);
+        let levels = of(resources::PRIORITY_LEVELS);
+        let levels = levels.map(|(key, object)| (key.name.as_str().into(), terms(&object["spec"])));
+        Self { schemas, levels: levels.collect() }
+    }
+
+    /// The first schema that matches; `catch-all` for somebody in no group at all.
+    pub(crate) fn classify(&self, asked: RequestDigest<'_>) -> Option<&Schema> {
+        let matches =
+            |schema: &&Schema| schema.spec.rules.iter().flatten().any(|it| asked.is_in(it));
+        let last = || self.schemas.iter().find(|schema| schema.name == builtin::CATCH_ALL);
+        self.schemas.iter().find(matches).or_else(last)
+    }
+}
+
+fn terms(spec: &Value) -> LevelConfig {
+    let part = if spec["type"] == "Exempt" { &spec["exempt"] } else { &spec["limited"] };
+    let number = |path: &[&str]| i64_at(part, path).and_then(|it| u64::try_from(it).ok());
+    let queuing = |field| number(&["limitResponse", "queuing", field]);
+    LevelConfig {
+        shares: number(&["nominalConcurrencyShares"]).unwrap_or_default(),
+        lendable_percent: number(&["lendablePercent"]).unwrap_or_default(),
+        borrowing_percent: number(&["borrowingLimitPercent"]),
+        queues: queuing("queues").unwrap_or(1),
+        hand: queuing("handSize").unwrap_or(1),
+        length: queuing("queueLengthLimit").unwrap_or_default(),
+    }
+}
+
+impl Schema {
+    /// What the requests of one flow have in common, beside their schema.
+    pub(crate) fn distinguisher<'a>(&self, asked: RequestDigest<'a>) -> &'a str {
+        let method = self.spec.distinguisher_method.as_ref().map(|method| method.type_.as_str());
+        match (method, asked.about) {
+            (Some("ByUser"), _) => &asked.user.name,
+            (Some("ByNamespace"), RequestTarget::Objects { namespace, .. }) => namespace,
+            _ => "",
+        }
+    }
+}
+
+impl RequestDigest<'_> {
+    fn is_in(&self, rule: &PolicyRulesWithSubjects) -> bool {
+        rule.subjects.iter().any(|subject| self.is_of(subject))
+            && (rule.resource_rules.iter().flatten().any(|it| self.is_on_objects(it))
+                || rule.non_resource_rules.iter().flatten().any(|it| self.is_on_path(it)))
+    }
+
+    fn is_of(&self, subject: &Subject) -> bool {
+        let user = self.user;
+        let account = user.name.strip_prefix(SERVICE_ACCOUNT).and_then(|it| it.split_once(':'));
+        subject.user.as_ref().is_some_and(|it| it.name == "*" || it.name == user.name)
+            || subject.group.as_ref().is_some_and(|it| it.name == "*" || user.is_in(&it.name))
+            || subject.service_account.as_ref().zip(account).is_some_and(|(it, (place, name))| {
+                it.namespace == place && (it.name == "*" || it.name == name)
+            })
+    }
+
+    fn is_on_objects(&self, rule: &ResourcePolicyRule) -> bool {
+        let RequestTarget::Objects { group, resource, part, namespace } = self.about else {
+            return false;
+        };
+        let is_it = |named: &String| {
+            named == "*" || named.split_once('/').unwrap_or((named, "")) == (resource, part)
+        };
+        let is_there = match namespace {
+            "" => rule.cluster_scope == Some(true),
+            _ => names(rule.namespaces.as_deref().unwrap_or_default(), namespace),
+        };
+        is_there
+            && names(&rule.verbs, self.verb)
+            && names(&rule.api_groups, group)
+            && rule.resources.iter().any(is_it)
+    }
+
+    fn is_on_path(&self, rule: &NonResourcePolicyRule) -> bool {
+        let RequestTarget::Path(path) = self.about else { return false };
+        let covers = |url: &String| {
+            let folder = url.trim_end_matches('*').trim_end_matches('/');
+            url == "*"
+                || url == path
+                || path.strip_prefix(folder).is_some_and(|it| it.starts_with('/'))
+        };
+        names(&rule.verbs, self.verb) && rule.non_resource_urls.iter().any(covers)
+    }
+}
+
+fn names(list: &[String], wanted: &str) -> bool {
+    list.iter().any(|named| named == "*" || named == wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn account(place: &str, name: &str) -> User {
+        let groups = ["system:serviceaccounts".to_owned()];
+        User::authenticated(format!("{SERVICE_ACCOUNT}{place}:{name}"), groups)
+    }
+
+    fn on<'a>(
+        group: &'a str,
+        resource: &'a str,
+        part: &'a str,
+        namespace: &'a str,
+    ) -> RequestTarget<'a> {
+        RequestTarget::Objects { group, resource, part, namespace }
+    }
+
+    fn schema(name: &str, precedence: u16, level: &str, rule: &Value) -> (ObjectKey, Value) {
+        let spec = json!({
+            "matchingPrecedence": precedence, "priorityLevelConfiguration": {"name": level}, "rules": [rule],
+            "distinguisherMethod": {"type": "ByNamespace"},
+        });
+        (ObjectKey::new(resources::FLOW_SCHEMAS, "", name), json!({"spec": spec}))
+    }
+
+    #[test]
+    fn a_request_belongs_to_the_first_schema_that_matches_and_has_a_level() {
+        let ours =
+            json!([{"kind": "ServiceAccount", "serviceAccount": {"namespace": "a", "name": "*"}}]);
+        let statuses = json!({"subjects": ours, "resourceRules": [
+            {"verbs": ["patch"], "apiGroups": [""], "resources": ["pods/status"], "namespaces": ["a"]},
+        ]});
+        let paths = json!({"subjects": [{"kind": "User", "user": {"name": "bob"}}], "nonResourceRules": [
+            {"verbs": ["get"], "nonResourceURLs": ["/openapi/*", "/version"]},
+        ]});
+        let policy = Policy::of(builtin::objects().into_iter().chain([
+            schema("dangling", 2, "nowhere", &statuses),
+            schema("second", 50, "system", &statuses),
+            schema("first", 50, "system", &statuses),
+            schema("paths", 60, "system", &paths),
+        ]));
+        let (pod, other, bob) =
+            (account("a", "x"), account("b", "x"), User::authenticated("bob", []));
+        let (status, lease) =
+            (on("", "pods", "status", "a"), on("coordination.k8s.io", "leases", "", "b"));
+        for (user, verb, about, name, flow) in [
+            (&User::admin(), "patch", status, "exempt", ""),
+            (&pod, "patch", status, "first", "a"),
+            (&pod, "update", status, "service-accounts", &*pod.name),
+            (&pod, "patch", on("", "pods", "", "a"), "service-accounts", &pod.name),
+            (&pod, "patch", on("x", "pods", "status", "a"), "service-accounts", &pod.name),
+            (&pod, "patch", on("", "pods", "status", ""), "service-accounts", &pod.name),
+            (&other, "patch", status, "service-accounts", &other.name),
+            (&other, "update", lease, "workload-leader-election", &other.name),
+            (&User::node("n", None), "update", lease, "system-nodes", "system:node:n"),
+            (&bob, "get", RequestTarget::Path("/openapi/v3"), "paths", ""),
+            (&bob, "get", RequestTarget::Path("/version"), "paths", ""),
+            (&bob, "get", RequestTarget::Path("/versions"), "global-default", "bob"),
+            (&User::of("lone", Vec::new()), "get", status, "catch-all", "lone"),
+        ] {
+            let asked = RequestDigest { user, verb, about };
+            let found = policy.classify(asked).expect("a schema");
+            assert_eq!((&*found.name, found.distinguisher(asked)), (name, flow), "{asked:?}");
+        }
+    }
+
+    #[test]
+    fn without_any_object_administrators_are_exempt_and_others_are_not() {
+        let policy = Policy::read(&[]);
+        let is_exempt = |user: User| {
+            let asked =
+                RequestDigest { user: &user, verb: "get", about: RequestTarget::Path("/api") };
+            policy.classify(asked).map(|schema| schema.is_exempt)
+        };
+        assert_eq!([User::admin(), account("a", "b")].map(is_exempt), [Some(true), Some(false)]);
+    }
+}

@@ -1,0 +1,77 @@
+//! A custom kind in all its versions, as a record of the store defines it.
+
+use std::sync::Arc;
+
+use podium_store::Record;
+use podium_types::crd::naming::CrdSummary;
+use podium_types::{Resource, canonical, crd, kinds, object};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+/// See the module.
+#[derive(Debug)]
+pub struct RegisteredCrd {
+    pub(super) record: Arc<Record>,
+    /// Its names, and how it stands.
+    pub outline: CrdSummary,
+    /// Whether its definition was deleted.
+    pub is_ending: bool,
+    /// Of all that the versions were made of.
+    digest: [u8; 32],
+    /// Served or not; none before it is established.
+    versions: Vec<Arc<Resource>>,
+}
+
+impl RegisteredCrd {
+    /// Reads a definition. As long as it defines the same as `before`, the versions are the very same, and their watches go on.
+    pub(super) fn read(record: &Arc<Record>, before: Option<&Self>) -> Self {
+        let mut definition: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        let outline = CrdSummary::read(&definition);
+        let is_ending = object::deletion_timestamp(&definition).is_some();
+        let mut kind = Self {
+            record: Arc::clone(record),
+            outline,
+            is_ending,
+            digest: [0; 32],
+            versions: Vec::new(),
+        };
+        // A later version of Podium may have the kind built in.
+        if !kind.outline.is_established() || kinds::stored(&kind.outline.resource()).is_some() {
+            return kind;
+        }
+        definition["spec"]["names"] = json!(kind.outline.status.accepted_names);
+        let digest = Sha256::new_with_prefix(object::uid(&definition));
+        kind.digest = digest.chain_update(canonical::encode(&definition["spec"])).finalize().into();
+        kind.versions = match before.filter(|before| before.digest == kind.digest) {
+            Some(before) => before.versions.clone(),
+            None => {
+                let versions = crd::definitions(&definition, record.mod_revision.0).into_iter();
+                versions.flat_map(|version| Resource::all_of(&Arc::new(version))).collect()
+            }
+        };
+        kind
+    }
+
+    /// Those that clients may ask for.
+    pub(super) fn served(&self) -> impl Iterator<Item = &Arc<Resource>> {
+        self.versions.iter().filter(|it| it.definition.custom.as_ref().is_some_and(|it| it.served))
+    }
+
+    /// The one in which objects are written.
+    #[must_use]
+    pub fn stored(&self) -> Option<&Arc<Resource>> {
+        self.versions.iter().find(|version| version.is_stored_form())
+    }
+
+    /// The one whose objects say `group/version`.
+    #[must_use]
+    pub fn version(&self, api_version: &str) -> Option<&Arc<Resource>> {
+        self.versions.iter().find(|version| version.kind.api_version() == api_version)
+    }
+
+    /// Whether a resource is one of its versions, and not one that it had.
+    #[must_use]
+    pub fn has(&self, resource: &Resource) -> bool {
+        self.versions.iter().any(|it| Arc::ptr_eq(&it.definition, &resource.definition))
+    }
+}

@@ -1,0 +1,193 @@
+//! Steps, made as calls of the pipeline; and tokens, which are no step, as nothing is written.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+
+use futures::FutureExt as _;
+use futures::stream::{self, StreamExt as _};
+use podium_types::panic_containment::{Panic, contain_future};
+use podium_types::{ObjectKey, Step, object};
+use serde_json::{Value, json};
+
+use crate::authentication::User;
+use crate::panics::COMPONENT;
+use crate::patch::Patch;
+use crate::pipeline::{DeleteOptions, Input, Pipeline, Target, WriteOptions};
+use crate::status::Status;
+
+/// How many calls are under way at once: as many as a store commits together, and a small part of what it queues for others.
+const TOGETHER: usize = 64;
+
+/// Makes calls that do not depend on each other; gives what came of each, in their order. Objects that are made in one namespace
+/// share transactions.
+pub async fn make_all(
+    pipeline: &Pipeline,
+    user: &User,
+    steps: Vec<Step>,
+) -> Vec<Result<u64, Status>> {
+    make_all_contained(pipeline, user, steps).await.into_iter().map(or_internal_error).collect()
+}
+
+/// The result of a call, or its panic.
+pub type CallOutcome = Result<Result<u64, Status>, Panic>;
+
+fn or_internal_error(attempt: CallOutcome) -> Result<u64, Status> {
+    attempt.map_err(|panic| Status::panicked(&panic))?
+}
+
+/// [`make_all`] for a caller that handles panics itself. A panic in one call does not stop the others.
+pub async fn make_all_contained(
+    pipeline: &Pipeline,
+    user: &User,
+    steps: Vec<Step>,
+) -> Vec<CallOutcome> {
+    let (mut created, mut calls) = (BTreeMap::<_, CreateBatch>::new(), Vec::new());
+    for (place, step) in steps.into_iter().enumerate() {
+        match step {
+            Step::Create { resource, object } => {
+                let namespace = object::namespace(&object).to_owned();
+                let created = created.entry((resource, namespace)).or_default();
+                created.places.push(place);
+                created.objects.push(object);
+            }
+            step => {
+                calls.push(
+                    async move { vec![(place, attempt(pipeline, user, step).await)] }.boxed(),
+                );
+            }
+        }
+    }
+    for ((resource, namespace), CreateBatch { places, objects }) in created {
+        let create = async move {
+            let answers = match pipeline.collection(&resource, &namespace) {
+                Ok(target) => {
+                    let create = pin!(pipeline.create_all(user, &target, &objects));
+                    match contain_future(COMPONENT, create).await {
+                        Ok(answers) => answers.into_iter().map(Ok).collect(),
+                        Err(panic) => vec![Err(panic); places.len()],
+                    }
+                }
+                Err(status) => vec![Ok(Err(status)); places.len()],
+            };
+            places.into_iter().zip(answers).collect()
+        };
+        calls.push(create.boxed());
+    }
+    let made: Vec<Vec<_>> = stream::iter(calls).buffered(TOGETHER).collect().await;
+    let mut made: Vec<_> = made.into_iter().flatten().collect();
+    made.sort_by_key(|(place, _)| *place);
+    made.into_iter().map(|(_, answer)| answer).collect()
+}
+
+/// Objects of one resource that are to be made in one namespace.
+#[derive(Default)]
+struct CreateBatch {
+    /// Of their steps.
+    places: Vec<usize>,
+    objects: Vec<Value>,
+}
+
+/// Makes one call; gives the revision by which it is done.
+///
+/// # Errors
+/// The pipeline's. Of a Bind, the first of the pods' that were refused; others may have been bound.
+pub async fn make(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, Status> {
+    or_internal_error(attempt(pipeline, user, step).await)
+}
+
+async fn attempt(pipeline: &Pipeline, user: &User, step: Step) -> CallOutcome {
+    let target = match &step {
+        Step::Update { key, .. }
+        | Step::Patch { key, .. }
+        | Step::Delete { key, .. }
+        | Step::Evict { pod: key, .. } => Some(key.clone()),
+        Step::Create { .. } | Step::Bind { .. } => None,
+    };
+    let result = contain_future(COMPONENT, pin!(dispatch(pipeline, user, step))).await;
+    result.map_err(|panic| Panic { culprit: target.map(Box::new), ..panic })
+}
+
+async fn dispatch(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, Status> {
+    let options = WriteOptions::default();
+    match step {
+        Step::Create { resource, object } => {
+            let (namespace, name) =
+                (object::namespace(&object).to_owned(), object::name(&object).to_owned());
+            let key = ObjectKey::new(resource, namespace, name);
+            let target = Target { name: "", ..target(pipeline, &key, None)? };
+            Ok(pipeline.create(user, &target, object.into(), &options).await?.revision)
+        }
+        Step::Update { key, subresource, object } => {
+            update(pipeline, user, &key, subresource, object.into()).await
+        }
+        Step::Patch { key, subresource, patch } => {
+            let target = target(pipeline, &key, subresource)?;
+            Ok(pipeline.patch(user, &target, &Patch::Merge(patch), &options).await?.revision)
+        }
+        Step::Delete { key, uid, grace_seconds, propagation } => {
+            let options = DeleteOptions {
+                grace_period_seconds: grace_seconds,
+                uid: Some(uid),
+                propagation: Some(propagation),
+                ..DeleteOptions::default()
+            };
+            Ok(pipeline.delete(user, &target(pipeline, &key, None)?, &options).await?.revision)
+        }
+        Step::Evict { pod, uid } => {
+            let eviction = json!({
+                "metadata": {"name": pod.name, "namespace": pod.namespace},
+                "deleteOptions": {"preconditions": {"uid": uid}},
+            });
+            let target = target(pipeline, &pod, Some("eviction"))?;
+            Ok(pipeline.create(user, &target, eviction.into(), &options).await?.revision)
+        }
+        Step::Bind { pods } => {
+            let mut last = 0;
+            for bound in pipeline.bind_all(user, &pods).await? {
+                last = last.max(bound?);
+            }
+            Ok(last)
+        }
+    }
+}
+
+/// [`Step::Update`], also of an object that has not been read yet.
+///
+/// # Errors
+/// The pipeline's.
+pub async fn update(
+    pipeline: &Pipeline,
+    user: &User,
+    key: &ObjectKey,
+    subresource: Option<&str>,
+    object: Input,
+) -> Result<u64, Status> {
+    let target = target(pipeline, key, subresource)?;
+    Ok(pipeline.update(user, &target, object, &WriteOptions::default()).await?.revision)
+}
+
+/// The answer to a TokenRequest for a ServiceAccount.
+///
+/// # Errors
+/// The pipeline's.
+pub async fn token(
+    pipeline: &Pipeline,
+    user: &User,
+    account: &ObjectKey,
+    request: Value,
+) -> Result<Value, Status> {
+    let target = target(pipeline, account, Some("token"))?;
+    Ok(pipeline.create(user, &target, request.into(), &WriteOptions::default()).await?.object)
+}
+
+fn target<'a>(
+    pipeline: &Pipeline,
+    key: &'a ObjectKey,
+    subresource: Option<&str>,
+) -> Result<Target<'a>, Status> {
+    let target = pipeline.target(key)?;
+    match subresource {
+        None => Ok(target),
+        Some(part) => target.part(part),
+    }
+}

@@ -1,0 +1,23 @@
+//! So many at once for each name, in the order in which they came.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct KeyedSemaphore<const PLACES: usize>(Mutex<BTreeMap<String, Arc<Semaphore>>>);
+
+impl<const PLACES: usize> KeyedSemaphore<PLACES> {
+    /// Waits for a place, which is taken until the answer is dropped.
+    pub(crate) async fn enter(&self, name: &str) -> Option<OwnedSemaphorePermit> {
+        let gate = {
+            let mut gates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            gates.retain(|_, gate| Arc::strong_count(gate) > 1);
+            let new = || Arc::new(Semaphore::new(PLACES));
+            Arc::clone(gates.entry(name.to_owned()).or_insert_with(new))
+        };
+        gate.acquire_owned().await.ok()
+    }
+}

@@ -1,0 +1,336 @@
+//! The way to servers of others that a machine has: HTTP/1.1 over TLS, to URLs and to the pods of Services.
+//!
+//! ```text
+//!  Callee ── [`doors`] ──► a kept connection, or a new one ── [`tls`] ──► one request ──► an answer with an end
+//! ```
+//!
+//! A pod is reached through its node ([`PodStreams::reach`]), so from every voter, and whatever slices say it is nothing but a pod of
+//! the Service's namespace. A redirect is an error unless the call asks to follow it.
+//!
+//! A URL is reached through `machine.proxy`. If that fails, it is dialled directly: an internal webhook or OIDC provider that is
+//! missing from `except` must not lock users out of the cluster.
+
+use std::borrow::Cow;
+use std::future::ready;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use http::header::{ACCEPT, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
+use http::{HeaderValue, Request, Response};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use podium_store::StoreHandle;
+use podium_tls::{Proxy, Url};
+use podium_types::object::str_at;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{sleep, timeout};
+
+use super::concurrency::KeyedSemaphore;
+use super::pool::{ConnectionPool, PooledConnection};
+use super::resolver::{Address, Destination, EndpointResolver};
+use super::response_limits::ResponseBudget;
+use super::{
+    CallError, CallLimits, ServerLocation, TlsOptions, WebhookClient, WebhookRequest,
+    WebhookTarget, tls, tunnel, unreachable,
+};
+use crate::streams::{Connection, PodStreams};
+
+/// Calls under way to one server; more wait for their turn. One that answers in 50 ms takes more than a store commits.
+const CALLS_OF_SERVER: usize = 64;
+/// Connections to the pods of one node: half of what a machine takes from another, so the store and `kubectl exec` keep theirs.
+const LINES_OF_NODE: usize = 128;
+/// How many of them are being opened at once: half of the handshakes that a machine takes from another.
+const OPENINGS_OF_NODE: usize = 8;
+/// When the next pod is tried beside one that has not answered: its machine may be dead, and not known to be.
+const HEAD_START: Duration = Duration::from_millis(250);
+/// When a direct connection is tried beside a proxy that has not responded; well within the 5 s of an OIDC request.
+const PROXY_HEAD_START: Duration = Duration::from_secs(2);
+/// The limit of Go's HTTP client.
+const REDIRECTS_MAX: usize = 10;
+/// How many pods of a Service are tried for one call.
+const MOST_TRIED: usize = 8;
+
+/// See the module.
+pub struct HttpsClient {
+    doors: EndpointResolver,
+    streams: OnceLock<Arc<dyn PodStreams>>,
+    /// In PEM.
+    own_authorities: String,
+    proxy: Proxy,
+    kept: ConnectionPool,
+    answers: ResponseBudget,
+    calls: KeyedSemaphore<CALLS_OF_SERVER>,
+    lines: KeyedSemaphore<LINES_OF_NODE>,
+    openings: KeyedSemaphore<OPENINGS_OF_NODE>,
+}
+
+/// A connection with a server that has proven who it is.
+struct OpenConnection {
+    door: Destination,
+    connection: Connection,
+    place: Option<OwnedSemaphorePermit>,
+}
+
+enum Reply {
+    Body(Bytes),
+    Redirect(Url),
+}
+
+impl HttpsClient {
+    /// One that finds Services in this store. It reaches none of them before [`HttpsClient::reach_pods_by`].
+    #[must_use]
+    pub fn new(store: Arc<dyn StoreHandle>) -> Self {
+        Self {
+            doors: EndpointResolver::new(store),
+            streams: OnceLock::new(),
+            own_authorities: String::new(),
+            proxy: Proxy::from_env(),
+            kept: ConnectionPool::default(),
+            answers: ResponseBudget::default(),
+            calls: KeyedSemaphore::default(),
+            lines: KeyedSemaphore::default(),
+            openings: KeyedSemaphore::default(),
+        }
+    }
+
+    /// The same for which these authorities, in PEM, count as public ones.
+    #[must_use]
+    pub fn trusting(self, own_authorities: String) -> Self {
+        Self { own_authorities, ..self }
+    }
+
+    /// Uses this proxy instead of the one in the environment.
+    #[must_use]
+    pub fn with_proxy(self, proxy: Proxy) -> Self {
+        Self { proxy, ..self }
+    }
+
+    /// Says how pods are reached, once: what does that is made later than the pipeline, which it needs.
+    pub fn reach_pods_by(&self, streams: Arc<dyn PodStreams>) {
+        let _ = self.streams.set(streams);
+    }
+
+    async fn exchange(
+        &self,
+        callee: &WebhookTarget,
+        call: &WebhookRequest,
+        most_bytes: usize,
+    ) -> Result<Bytes, CallError> {
+        let mut callee = Cow::Borrowed(callee);
+        for _ in 0..=REDIRECTS_MAX {
+            match self.exchange_once(&callee, call, most_bytes).await? {
+                Reply::Body(body) => return Ok(body),
+                Reply::Redirect(url) => callee.to_mut().place = ServerLocation::Url(url.into()),
+            }
+        }
+        Err(unreachable(format!("stopped after {REDIRECTS_MAX} redirects")))
+    }
+
+    /// The routes to a server, in the order to try them.
+    fn routes(
+        &self,
+        place: &ServerLocation,
+        address: &Address,
+    ) -> Result<Vec<Destination>, CallError> {
+        let mut doors = self.doors.of(place, address)?;
+        if let Some(url) = join_url(place, "/").filter(|url| self.proxy.intercept(url).is_some()) {
+            doors.insert(0, Destination::Proxied(url));
+        }
+        Ok(doors)
+    }
+
+    async fn exchange_once(
+        &self,
+        callee: &WebhookTarget,
+        call: &WebhookRequest,
+        most_bytes: usize,
+    ) -> Result<Reply, CallError> {
+        let address = Address::of(&callee.place)?;
+        let _turn = self.calls.enter(&address.authority).await;
+        let doors = self.routes(&callee.place, &address)?;
+        let server = ConnectionPool::server(&address, callee, &call.manners);
+        let mut answered = None;
+        if let Some(mut line) = self.kept.take(&server, &doors) {
+            // That its server has closed it may be found out only now.
+            answered = ask(&mut line, request(&address, call)?).await.ok().map(|it| (line, it));
+        }
+        let (line, response) = match answered {
+            Some(answered) => answered,
+            None => {
+                let opened = self.open(&address, &doors, callee, (&call.manners, true)).await?;
+                let mut line = speak(opened).await?;
+                let response = ask(&mut line, request(&address, call)?).await?;
+                (line, response)
+            }
+        };
+        if call.follow_redirects
+            && response.status().is_redirection()
+            && let Some(location) = response.headers().get(LOCATION).and_then(|it| it.to_str().ok())
+            && let Some(url) = join_url(&callee.place, location)
+        {
+            return Ok(Reply::Redirect(url));
+        }
+        if !response.status().is_success() {
+            return Err(CallError::Refused(response.status().as_u16()));
+        }
+        let body = self.answers.read(response.into_body(), most_bytes).await?;
+        self.kept.keep(server, line);
+        Ok(Reply::Body(body))
+    }
+
+    /// The first of these doors that opens. What is `counted` takes one of the places of its node.
+    async fn open(
+        &self,
+        address: &Address,
+        doors: &[Destination],
+        callee: &WebhookTarget,
+        (manners, counted): (&TlsOptions, bool),
+    ) -> Result<OpenConnection, CallError> {
+        let connector = tls::connector(&callee.authorities, &self.own_authorities, manners)?;
+        let attempt = |door: Destination| {
+            let connector = &connector;
+            async move {
+                let (connection, place) = self.reach(&door, counted).await?;
+                let connection = tls::secure(connector, &address.host, connection).await?;
+                Ok::<_, CallError>(OpenConnection { door, connection, place })
+            }
+        };
+        let (mut tried, mut attempts) = (0, FuturesUnordered::new());
+        let doors = &doors[..doors.len().min(MOST_TRIED)];
+        let is_proxied = matches!(doors.first(), Some(Destination::Proxied(_)));
+        let head_start = if is_proxied { PROXY_HEAD_START } else { HEAD_START };
+        let mut failure = None;
+        loop {
+            if let Some(door) = doors.get(tried) {
+                attempts.push(attempt(door.clone()));
+                tried += 1;
+            }
+            tokio::select! {
+                ended = attempts.next() => match ended {
+                    Some(Ok(opened)) => return Ok(opened),
+                    Some(Err(error)) => failure = Some(combine(failure.filter(|_| is_proxied), error)),
+                    None => return Err(failure.unwrap_or_else(|| unreachable("no endpoints"))),
+                },
+                () = sleep(head_start), if tried < doors.len() => {}
+            }
+        }
+    }
+
+    async fn reach(
+        &self,
+        door: &Destination,
+        counted: bool,
+    ) -> Result<(Connection, Option<OwnedSemaphorePermit>), CallError> {
+        match door {
+            Destination::Host { host, port } => Ok((tunnel::direct(host, *port).await?, None)),
+            Destination::Proxied(url) => {
+                match tunnel::through_proxy(&self.proxy, &self.own_authorities, url).await {
+                    Err(CallError::Unreachable(why)) => Err(unreachable(format!("proxy: {why}"))),
+                    connection => Ok((connection?, None)),
+                }
+            }
+            Destination::Pod { namespace, name, address, port } => {
+                let streams = self.streams.get();
+                let streams = streams.ok_or_else(|| unreachable("this server reaches no pods"))?;
+                let pod = self.doors.pod(namespace, name, address)?;
+                let node = str_at(&pod, &["spec", "nodeName"]).unwrap_or_default();
+                let place = if counted { self.lines.enter(node).await } else { None };
+                let _opening = self.openings.enter(node).await;
+                let reached = streams.reach(&pod, *port).await;
+                Ok((reached.map_err(unreachable)?, place))
+            }
+        }
+    }
+}
+
+impl WebhookClient for HttpsClient {
+    fn post<'a>(
+        &'a self,
+        callee: &'a WebhookTarget,
+        body: Bytes,
+        patience: CallLimits,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        self.send(callee, WebhookRequest::post(body), patience)
+    }
+
+    fn send<'a>(
+        &'a self,
+        callee: &'a WebhookTarget,
+        call: WebhookRequest,
+        patience: CallLimits,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let answer = self.exchange(callee, &call, patience.answer_bytes);
+            timeout(patience.time, answer).await.map_err(|_| CallError::TooSlow(patience.time))?
+        })
+    }
+
+    fn connect<'a>(
+        &'a self,
+        callee: &'a WebhookTarget,
+        manners: &'a TlsOptions,
+        time: Duration,
+    ) -> BoxFuture<'a, Result<Connection, CallError>> {
+        let found = Address::of(&callee.place)
+            .and_then(|address| Ok((self.routes(&callee.place, &address)?, address)));
+        let (doors, address) = match found {
+            Ok(found) => found,
+            Err(error) => return Box::pin(ready(Err(error))),
+        };
+        Box::pin(async move {
+            let opened = timeout(time, self.open(&address, &doors, callee, (manners, false))).await;
+            Ok(opened.map_err(|_| CallError::TooSlow(time))??.connection)
+        })
+    }
+}
+
+/// Resolves a reference against the server's URL; `None` for a Service.
+fn join_url(place: &ServerLocation, reference: &str) -> Option<Url> {
+    let ServerLocation::Url(url) = place else { return None };
+    Url::parse(url).ok()?.join(reference).ok()
+}
+
+fn combine(earlier: Option<CallError>, later: CallError) -> CallError {
+    match (earlier, later) {
+        (Some(CallError::Unreachable(earlier)), CallError::Unreachable(later)) => {
+            unreachable(format!("{earlier}; {later}"))
+        }
+        (_, later) => later,
+    }
+}
+
+/// Begins HTTP on a connection. It ends when nobody can ask on it any more.
+async fn speak(
+    OpenConnection { door, connection, place }: OpenConnection,
+) -> Result<PooledConnection, CallError> {
+    let stream = TokioIo::new(tokio::io::join(connection.reader, connection.writer));
+    let (sender, spoken) =
+        hyper::client::conn::http1::handshake(stream).await.map_err(unreachable)?;
+    Ok(PooledConnection::new(door, sender, tokio::spawn(spoken).abort_handle(), place))
+}
+
+async fn ask(
+    line: &mut PooledConnection,
+    request: Request<Full<Bytes>>,
+) -> Result<Response<Incoming>, CallError> {
+    line.sender.ready().await.map_err(unreachable)?;
+    line.sender.send_request(request).await.map_err(unreachable)
+}
+
+fn request(address: &Address, call: &WebhookRequest) -> Result<Request<Full<Bytes>>, CallError> {
+    let request = Request::builder().method(call.method.clone()).uri(&address.path);
+    let request = request.header(HOST, &address.authority).body(Full::new(call.body.clone()));
+    let mut request = request.map_err(unreachable)?;
+    let (headers, json) = (request.headers_mut(), HeaderValue::from_static("application/json"));
+    headers.insert(USER_AGENT, HeaderValue::from_static("podium"));
+    if !call.body.is_empty() {
+        headers.insert(CONTENT_TYPE, json.clone());
+    }
+    headers.insert(ACCEPT, json);
+    headers.extend(call.headers.clone());
+    Ok(request)
+}

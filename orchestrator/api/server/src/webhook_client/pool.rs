@@ -1,0 +1,116 @@
+//! Connections between two calls. Few are kept, and not for long: a cluster that calls nobody has none, and nothing that looks at them.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::client::conn::http1::SendRequest;
+use podium_types::time::InstantExt as _;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep_until};
+
+use super::resolver::{Address, Destination};
+use super::{TlsOptions, WebhookTarget};
+
+/// Each takes some 50 kB. The one that has waited longest makes room.
+const MOST_KEPT: usize = 64;
+/// Shorter than most servers keep theirs.
+const IDLE_TIME: Duration = Duration::from_secs(30);
+
+/// A connection on which HTTP is spoken. Dropping it closes it.
+pub(super) struct PooledConnection {
+    pub(super) sender: SendRequest<Full<Bytes>>,
+    door: Destination,
+    task: AbortHandle,
+    _place: Option<OwnedSemaphorePermit>,
+}
+
+impl PooledConnection {
+    pub(super) fn new(
+        door: Destination,
+        sender: SendRequest<Full<Bytes>>,
+        task: AbortHandle,
+        place: Option<OwnedSemaphorePermit>,
+    ) -> Self {
+        Self { sender, door, task, _place: place }
+    }
+}
+
+impl Drop for PooledConnection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// All that was proven when a connection began, by both sides. It is for no call that wants something else.
+#[derive(PartialEq, Eq)]
+pub(super) struct PoolKey([u8; 32]);
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct ConnectionPool(Arc<Mutex<IdleConnections>>);
+
+#[derive(Default)]
+struct IdleConnections {
+    /// With their ends, the nearest first.
+    lines: Vec<(PoolKey, PooledConnection, Instant)>,
+    is_swept: bool,
+}
+
+impl ConnectionPool {
+    pub(super) fn server(
+        address: &Address,
+        callee: &WebhookTarget,
+        manners: &TlsOptions,
+    ) -> PoolKey {
+        let shown = manners.certificate.as_ref().and_then(|it| it.cert.first());
+        let shown: &[u8] = shown.map_or(&[], |certificate| certificate);
+        let mut hash = Sha256::new();
+        let any = [u8::from(manners.trusts_anybody)];
+        for part in [address.host.as_bytes(), &callee.authorities, shown, &any] {
+            hash.update(part.len().to_le_bytes());
+            hash.update(part);
+        }
+        PoolKey(hash.finalize().into())
+    }
+
+    /// The connection that was used last of those through one of these doors.
+    pub(super) fn take(&self, server: &PoolKey, doors: &[Destination]) -> Option<PooledConnection> {
+        let lines = &mut lock(&self.0).lines;
+        lines.retain(|(_, line, _)| !line.sender.is_closed());
+        let fits =
+            lines.iter().rposition(|(of, line, _)| of == server && doors.contains(&line.door));
+        Some(lines.remove(fits?).1)
+    }
+
+    pub(super) fn keep(&self, server: PoolKey, line: PooledConnection) {
+        let mut idle = lock(&self.0);
+        if idle.lines.len() >= MOST_KEPT {
+            idle.lines.remove(0);
+        }
+        idle.lines.push((server, line, Instant::now().saturating_add(IDLE_TIME)));
+        if !std::mem::replace(&mut idle.is_swept, true) {
+            tokio::spawn(sweep(Arc::downgrade(&self.0)));
+        }
+    }
+}
+
+fn lock(idle: &Mutex<IdleConnections>) -> MutexGuard<'_, IdleConnections> {
+    idle.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Closes connections when their time is over, until there are none.
+async fn sweep(idle: Weak<Mutex<IdleConnections>>) {
+    let next_end = |idle: Arc<Mutex<IdleConnections>>| {
+        let (mut idle, now) = (lock(&idle), Instant::now());
+        idle.lines.retain(|(.., end)| *end > now);
+        idle.is_swept = !idle.lines.is_empty();
+        idle.lines.first().map(|(.., end)| *end)
+    };
+    while let Some(end) = idle.upgrade().and_then(next_end) {
+        sleep_until(end).await;
+    }
+}

@@ -1,0 +1,126 @@
+//! Where a server is to be found: at the host of its URL, or in the ready pods of its Service.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use http::Uri;
+use podium_store::{Record, StoreHandle};
+use podium_tls::Url;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, object};
+use serde_json::Value;
+
+use super::{CallError, ServerLocation, unreachable};
+use crate::decode_cache::DecodeCache;
+use crate::service_endpoints;
+
+/// What a server is called, and what it is asked for.
+pub(super) struct Address {
+    /// As its certificate has to say.
+    pub(super) host: String,
+    /// With the port, if one is named.
+    pub(super) authority: String,
+    port: u16,
+    /// With the query.
+    pub(super) path: String,
+}
+
+impl Address {
+    pub(super) fn of(place: &ServerLocation) -> Result<Self, CallError> {
+        let url = match place {
+            ServerLocation::Url(url) => url.parse::<Uri>().map_err(unreachable)?,
+            ServerLocation::Service { namespace, name, port, path } => {
+                let host = format!("{name}.{namespace}.svc");
+                let authority = format!("{host}:{port}");
+                return Ok(Self { host, authority, port: *port, path: path.clone() });
+            }
+        };
+        let Some(authority) = url.authority().filter(|_| url.scheme_str() == Some("https")) else {
+            return Err(unreachable("'https' is the only allowed URL scheme"));
+        };
+        let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+        Ok(Self {
+            host: authority.host().trim_matches(['[', ']']).to_owned(),
+            authority: authority.to_string(),
+            port: authority.port_u16().unwrap_or(443),
+            path: format!("{}{query}", url.path()),
+        })
+    }
+}
+
+/// What is connected to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Destination {
+    Host { host: String, port: u16 },
+    Proxied(Url),
+    Pod { namespace: String, name: String, address: String, port: u16 },
+}
+
+/// See the module.
+pub(super) struct EndpointResolver {
+    store: Arc<dyn StoreHandle>,
+    memory: DecodeCache<Result<Vec<Destination>, String>>,
+    turn: AtomicUsize,
+}
+
+impl EndpointResolver {
+    pub(super) fn new(store: Arc<dyn StoreHandle>) -> Self {
+        Self { store, memory: DecodeCache::default(), turn: AtomicUsize::new(0) }
+    }
+
+    /// At least one; each time another is the first.
+    pub(super) fn of(
+        &self,
+        place: &ServerLocation,
+        address: &Address,
+    ) -> Result<Vec<Destination>, CallError> {
+        let ServerLocation::Service { namespace, name, port, .. } = place else {
+            return Ok(vec![Destination::Host { host: address.host.clone(), port: address.port }]);
+        };
+        let state = self.store.local();
+        let key = ObjectKey::new(resources::SERVICES, namespace.as_str(), name.as_str());
+        let Some(service) = state.get(&key.storage_key()) else {
+            return Err(unreachable(format!("service {name:?} not found")));
+        };
+        let slices = ObjectKey::prefix(&resources::ENDPOINT_SLICES, Some(namespace));
+        let records = || std::iter::once(service).chain(state.range(&slices));
+        let doors = self.memory.recall(&address.authority, records, |it| ready(it, *port));
+        let mut doors = Result::clone(&doors).map_err(unreachable)?;
+        let first = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(doors.len());
+        let nobody = || unreachable(format!("no endpoints available for service {name:?}"));
+        doors.rotate_left(first.ok_or_else(nobody)?);
+        Ok(doors)
+    }
+
+    /// The pod behind a door, if it has the address that its slice says.
+    pub(super) fn pod(&self, namespace: &str, name: &str, at: &str) -> Result<Value, CallError> {
+        let key = ObjectKey::new(resources::PODS, namespace, name).storage_key();
+        let pod = self.store.local().get(&key).map(|record| parse(record));
+        let gone = || unreachable(format!("pod {name} is not at {at}"));
+        pod.filter(|pod| service_endpoints::has_address(pod, at)).ok_or_else(gone)
+    }
+}
+
+/// The doors behind a port of a Service, which is the first of these records; the others are the slices of its namespace.
+fn ready(records: &[Arc<Record>], port: u16) -> Result<Vec<Destination>, String> {
+    let mut objects = records.iter().map(|record| parse(record));
+    let service = objects.next().unwrap_or_default();
+    let (namespace, name) = (object::namespace(&service), object::name(&service));
+    if object::str_at(&service, &["spec", "type"]) == Some("ExternalName") {
+        return Err(format!("service {name:?} is an ExternalName: only pods are called"));
+    }
+    let is_own = |slice: &Value| object::label(slice, "kubernetes.io/service-name") == Some(name);
+    let (slices, port): (Vec<Value>, _) = (objects.filter(is_own).collect(), port.to_string());
+    let port = service_endpoints::port_name(&service, &port).map_err(|status| status.message)?;
+    let door = |endpoint: service_endpoints::Endpoint<'_>| Destination::Pod {
+        namespace: namespace.to_owned(),
+        name: endpoint.pod.to_owned(),
+        address: endpoint.address.to_owned(),
+        port: endpoint.port,
+    };
+    Ok(service_endpoints::ready(&slices, port, namespace).into_iter().map(door).collect())
+}
+
+fn parse(record: &Record) -> Value {
+    serde_json::from_slice(&record.value).unwrap_or_default()
+}

@@ -1,0 +1,46 @@
+//! TLS for calls to webhooks, aggregated API servers and OIDC providers.
+
+use std::sync::Arc;
+
+use podium_tls::TrustStore;
+use rustls::pki_types::ServerName;
+use rustls::sign::SingleCertAndKey;
+use tokio_rustls::{TlsConnector, rustls};
+
+use super::{CallError, TlsOptions, unreachable};
+use crate::streams::Connection;
+
+/// Trusts `authorities` or, if that is empty, the system's CAs and `own`. Both are PEM bundles.
+pub(crate) fn connector(
+    authorities: &[u8],
+    own: &str,
+    manners: &TlsOptions,
+) -> Result<TlsConnector, CallError> {
+    let trust = match authorities {
+        _ if manners.trusts_anybody => TrustStore::skip_verify(),
+        [] => TrustStore::system().and(own),
+        pem => TrustStore::only(pem).map_err(|_| {
+            unreachable("unable to load root certificates: unable to parse bytes as PEM block")
+        })?,
+    };
+    let config = trust.builder();
+    let config = match manners.certificate.clone() {
+        Some(own) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        None => config.with_no_client_auth(),
+    };
+    Ok(TlsConnector::from(Arc::new(config)))
+}
+
+/// TLS with whoever proves to be this host.
+pub(super) async fn secure(
+    connector: &TlsConnector,
+    host: &str,
+    connection: Connection,
+) -> Result<Connection, CallError> {
+    let name = ServerName::try_from(host.to_owned()).map_err(unreachable)?;
+    let stream = tokio::io::join(connection.reader, connection.writer);
+    let secured = connector.connect(name, stream).await;
+    let secured = secured.map_err(|error| unreachable(format!("tls: {error}")))?;
+    let (reader, writer) = tokio::io::split(secured);
+    Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
+}

@@ -1,0 +1,166 @@
+//! Who is let into a cluster, by which token, and who stays out.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_api::pipeline::join::{FOUNDING_LIFE, JoinAttempt, JoinError};
+use podium_types::kinds::podium::join_token::{FOUNDING, LABEL};
+use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
+
+use super::*;
+
+/// The machine whose key is `[key]`, with the token whose public half is that byte 32 times; 0 for the config's.
+fn applies(name: &str, key: u8, token: u8) -> JoinAttempt {
+    JoinAttempt {
+        name: name.to_owned(),
+        key: vec![key],
+        fingerprint: format!("f{key}"),
+        address: [10, 0, 0, key].into(),
+        token: (token > 0).then(|| vec![token; 32]),
+        may_vote: true,
+    }
+}
+
+async fn token(world: &Fixture, number: u8, mut spec: Value) -> ObjectKey {
+    let name = format!("t{number}");
+    spec["publicKey"] = STANDARD.encode([number; 32]).into();
+    let token = json!({"metadata": {"name": name}, "spec": spec});
+    world.create(resources::JOIN_TOKENS, token).await.expect("a token");
+    ObjectKey::new(resources::JOIN_TOKENS, "", name)
+}
+
+fn machine(name: &str) -> ObjectKey {
+    ObjectKey::new(resources::MACHINES, "", name)
+}
+
+fn founding() -> ObjectKey {
+    ObjectKey::new(resources::JOIN_TOKENS, "", FOUNDING)
+}
+
+async fn admitted(world: &Fixture, application: JoinAttempt) -> Value {
+    world.pipeline.admit_machine(&application).await.expect("a place");
+    world.get(&machine(&application.name)).await.expect("its Machine")
+}
+
+async fn refused(world: &Fixture, application: JoinAttempt, words: &str) {
+    let said = world.pipeline.admit_machine(&application).await.expect_err(words).to_string();
+    assert!(said.contains(words), "{said}");
+}
+
+#[test]
+fn a_token_admits_as_many_as_it_is_for_and_gives_its_right() {
+    block_on(async {
+        let world = Fixture::new().await;
+        let key = token(&world, 1, json!({"uses": 2})).await;
+        let all: Vec<_> = (1..=9).map(|key| applies(&format!("n{key}"), key, 1)).collect();
+        let answers = join_all(all.iter().map(|it| world.pipeline.admit_machine(it))).await;
+        let lucky: Vec<_> = all.iter().zip(&answers).filter(|(_, it)| it.is_ok()).collect();
+        assert_eq!(lucky.len(), 2);
+        assert!(answers.iter().all(|it| matches!(it, Ok(()) | Err(JoinError::Closed { .. }))));
+        let again = admitted(&world, lucky[0].0.clone()).await;
+        assert_eq!(world.get(&key).await.expect("the token")["status"]["used"], 2);
+        assert_eq!(
+            (object::label(&again, LABEL), &again["spec"]["voting"]),
+            (Some("t1"), &Value::Null)
+        );
+        refused(&world, applies("n10", 10, 1), "the token t1 is used up").await;
+        refused(&world, applies("n10", 10, 2), "no such token").await;
+
+        let key = token(&world, 2, json!({"right": "Voter", "uses": 1})).await;
+        refused(&world, applies(&lucky[0].0.name, 10, 2), "belongs to another machine").await;
+        refused(&world, applies("No Name", 10, 2), "is invalid").await;
+        assert_eq!(admitted(&world, applies("n10", 10, 2)).await["spec"]["voting"], "Allowed");
+        world.merge(&key, "", json!({"status": {"used": 0}})).await.expect("it changes nothing");
+        refused(&world, applies("n11", 11, 2), "used up").await;
+    });
+}
+
+#[test]
+fn an_old_token_lets_nobody_in() {
+    block_on(async {
+        let world = Fixture::new().await;
+        let worker = JoinAttempt { may_vote: false, ..applies("n1", 1, 0) };
+        assert!(admitted(&world, worker.clone()).await["spec"]["voting"].is_null());
+        world.clock.advance(FOUNDING_LIFE.unsigned_abs().as_secs() - 60);
+        assert_eq!(admitted(&world, applies("n2", 2, 0)).await["spec"]["voting"], "Allowed");
+        world.clock.advance(60);
+        refused(&world, applies("n3", 3, 0), "the token founding has expired").await;
+        admitted(&world, worker).await;
+        world.delete(&founding(), &DeleteOptions::default()).await.expect("deleted");
+        refused(&world, applies("n3", 3, 0), "no such token").await;
+        let key = token(&world, 1, json!({})).await;
+        world.merge(&key, "", json!({"spec": {"revoked": "lost"}})).await.expect("revoked");
+        refused(&world, applies("n3", 3, 1), "the token t1 was revoked: lost").await;
+    });
+}
+
+#[test]
+fn what_is_removed_stays_out_with_its_key_and_with_a_fresh_one() {
+    for is_expelled in [false, true] {
+        block_on(async {
+            let world = Fixture::new().await;
+            for number in [1, 2] {
+                token(&world, number, json!({})).await;
+            }
+            admitted(&world, applies("stolen", 1, 1)).await;
+            admitted(&world, applies("honest", 2, 1)).await;
+            let (stolen, word) = (machine("stolen"), json!({"spec": {"voting": "Expelled"}}));
+            if is_expelled {
+                world.merge(&stolen, "", word).await.expect("expelled");
+            } else {
+                world.delete(&stolen, &DeleteOptions::default()).await.expect("deleted");
+            }
+            for name in ["stolen", "other"] {
+                refused(&world, applies(name, 1, 2), "was removed from the cluster").await;
+            }
+            for token in [0, 1] {
+                refused(&world, applies("other", 3, token), "is on the disk of stolen").await;
+            }
+            admitted(&world, applies("honest", 2, 1)).await;
+            admitted(&world, applies("new", 4, 2)).await;
+            world.merge(&founding(), "", json!({"spec": {"revoked": null}})).await.expect("open");
+            admitted(&world, applies("replacement", 5, 0)).await;
+        });
+    }
+}
+
+#[test]
+fn an_approval_is_for_one_key_and_costs_no_use_before() {
+    block_on(async {
+        let world = Fixture::new().await;
+        token(&world, 1, json!({"approval": true, "uses": 1, "right": "Voter"})).await;
+        for (name, key) in [("n1", 1), ("n1", 1), ("n2", 2)] {
+            let words = format!("podium machine approve {name} --fingerprint f{key}");
+            refused(&world, applies(name, key, 1), &words).await;
+        }
+        world.delete(&machine("n2"), &DeleteOptions::default()).await.expect("turned down");
+        let yes = json!({"spec": {"newcomer": {"approved": true}}});
+        world.merge(&machine("n1"), "", yes).await.expect("approved");
+        refused(&world, applies("n1", 3, 1), "belongs to another machine").await;
+        assert_eq!(admitted(&world, applies("n1", 1, 1)).await["spec"]["voting"], "Allowed");
+        refused(&world, applies("n2", 2, 1), "used up").await;
+    });
+}
+
+#[test]
+fn a_node_says_neither_which_token_it_came_by_nor_which_addresses_are_proven() {
+    block_on(async {
+        let world = Fixture::new().await;
+        let own = admitted(&world, applies("n1", 1, 0)).await;
+        assert_eq!(object::annotation(&own, PROVEN_ADDRESSES), Some("10.0.0.1"));
+        let (key, user) = (machine("n1"), User::node("n1", None));
+        let target = world.pipeline.target(&key).expect("served");
+        for (metadata, words) in [
+            (json!({"finalizers": ["a.b/c"]}), "finalizers"),
+            (json!({"labels": {LABEL: null}}), "which token it came by"),
+            (json!({"annotations": {PROVEN_ADDRESSES: null}}), "addresses are proven"),
+            (json!({"annotations": {PROVEN_ADDRESSES: "8.8.8.8"}}), "addresses are proven"),
+        ] {
+            let mut changed = own.clone();
+            json_patch::merge(&mut changed["metadata"], &metadata);
+            let options = WriteOptions::default();
+            let written = world.pipeline.update(&user, &target, changed.into(), &options).await;
+            let said = told_of(written).2;
+            assert!(said.contains(words), "{said}");
+        }
+    });
+}

@@ -1,0 +1,218 @@
+//! The page's files, passes, and browsers that others have made ask. What the page shows is tried by the campaign `page`.
+
+use std::io::Read as _;
+
+use http_body_util::BodyExt as _;
+use hyper::HeaderMap;
+use podium_api::authentication::person::PEOPLE;
+use podium_api::http::Limits;
+
+use super::*;
+use crate::pki::Identity;
+
+const PASS: &str = "/page/pass";
+const PODS: &str = "/api/v1/namespaces/default/pods";
+const ANNA: &str = "/apis/podium.dev/v1/people/anna";
+const IDENTITY: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
+const BROWSER: (&str, &str) = ("user-agent", "Mozilla/5.0");
+
+async fn ask(
+    server: &TestServer,
+    who: Option<Identity>,
+    (method, path): (&str, &str),
+    headers: &[(&str, &str)],
+) -> (u16, HeaderMap, Bytes) {
+    let body = if path == IDENTITY { "{}" } else { "" };
+    let answer = server.send(who, request(method, path, headers, body)).await;
+    let (head, body) = answer.expect("an answer").into_parts();
+    (head.status.as_u16(), head.headers, body.collect().await.expect("a body").to_bytes())
+}
+
+/// The header with a pass of somebody.
+async fn pass(server: &TestServer, who: Identity, query: &str) -> String {
+    let (code, _, body) = ask(server, Some(who), ("POST", &format!("{PASS}{query}")), &[]).await;
+    let given = parsed(&String::from_utf8_lossy(&body));
+    assert_eq!(code, 200, "{given}");
+    format!("Bearer {}", given["pass"].as_str().expect("a pass"))
+}
+
+async fn code(server: &TestServer, header: &str, asked: (&str, &str)) -> u16 {
+    ask(server, None, asked, &[("authorization", header)]).await.0
+}
+
+async fn watch(server: &TestServer, header: &str) -> Lines {
+    let asked = request("GET", &format!("{PODS}?watch=1"), &[("authorization", header)], "");
+    Lines::of(server.send(None, asked).await.expect("an answer"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn anybody_gets_the_page_with_all_that_it_names_and_only_once() {
+    let server = server().await;
+    let get = async |path: &str, headers: &[(&str, &str)]| {
+        ask(&server, None, ("GET", path), headers).await
+    };
+    let (code, headers, _) = get("/", &[("accept", "text/html,*/*;q=0.8")]).await;
+    assert_eq!((code, headers["location"].as_bytes()), (302, &b"/page/"[..]));
+    assert_eq!(get("/", &[("accept", "*/*")]).await.0, 401, "the API's, as ever");
+    assert_eq!(get("/page/../api", &[]).await.0, 401);
+
+    let index = String::from_utf8_lossy(&get("/page/", &[]).await.2).into_owned();
+    let named = index.split('"').filter(|it| it.ends_with(".js") || it.ends_with(".css"));
+    let named: Vec<&str> = named.collect();
+    assert!((2..=Limits::default().strangers.streams as usize).contains(&named.len()), "{named:?}");
+    let mut sent_bytes = 0;
+    for name in named.iter().chain(&[""]) {
+        let path = format!("/page/{name}");
+        let (code, headers, plain) = get(&path, &[]).await;
+        assert_eq!(code, 200, "{name}");
+        let policy = headers["content-security-policy"].to_str().expect("text");
+        assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
+        let text = String::from_utf8_lossy(&plain);
+        for import in text.split("from './").skip(1).filter_map(|it| it.split('\'').next()) {
+            assert!(named.contains(&import), "{name} needs {import}");
+        }
+        let (_, _, packed) = get(&path, &[("accept-encoding", "gzip")]).await;
+        let mut unpacked = Vec::new();
+        flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut unpacked).expect("gzip");
+        assert_eq!(unpacked, plain, "{name}");
+        sent_bytes += packed.len();
+        let known = [("if-none-match", headers["etag"].to_str().expect("text"))];
+        assert_eq!(get(&path, &known).await.0, 304, "{name}");
+        assert_eq!(get(&path, &[("if-none-match", "\"old\"")]).await.0, 200, "{name}");
+    }
+    assert!(sent_bytes < 40_000, "{sent_bytes}");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_reads_what_the_page_shows_and_nothing_else() {
+    let server = server().await;
+    let header = pass(&server, server.pki.self_signed(true), "").await;
+    let shown = ("authorization", header.as_str());
+    let (_, _, who) = ask(&server, None, ("POST", IDENTITY), &[shown]).await;
+    assert_eq!(parsed(&String::from_utf8_lossy(&who))["status"]["userInfo"]["username"], "admin");
+    for path in [PODS, "/api/v1", "/api/v1/nodes", "/apis/podium.dev/v1/machines"] {
+        assert_eq!(code(&server, &header, ("GET", path)).await, 200, "{path}");
+    }
+    assert_eq!(code(&server, &header, ("GET", &format!("{PODS}/p/log"))).await, 404);
+    for (method, path) in [
+        ("GET", "/api/v1/secrets"),
+        ("GET", "//api/v1/namespaces/default/%73ecrets"),
+        ("GET", CONFIG_MAPS),
+        ("GET", "/apis/podium.dev/v1/machines/m/config"),
+        ("GET", "/api/v1/nodes/n/proxy/logs/"),
+        ("GET", "/api/v1/namespaces/default/pods/p/exec?command=sh"),
+        ("GET", "/api/v1/namespaces/default/pods/p/proxy/"),
+        ("POST", PODS),
+        ("DELETE", PODS),
+        ("POST", "/api/v1/namespaces/default/serviceaccounts/default/token"),
+        ("POST", PASS),
+    ] {
+        assert_eq!(code(&server, &header, (method, path)).await, 403, "{method} {path}");
+    }
+    let masters = [("impersonate-user", "a"), ("impersonate-group", "system:masters")];
+    for more in [masters, [("connection", "upgrade"), ("upgrade", "websocket")]] {
+        let headers = [shown, more[0], more[1]];
+        assert_eq!(ask(&server, None, ("GET", PODS), &headers).await.0, 403, "{more:?}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_is_given_for_ones_own_certificate_alone() {
+    let server = server().await;
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    server.create(accounts, &json!({"metadata": {"name": "robot"}})).await;
+    let token = server.create(&format!("{accounts}/robot/token"), &json!({"spec": {}})).await;
+    let token = format!("Bearer {}", token["status"]["token"].as_str().expect("a token"));
+    assert_eq!(code(&server, &token, ("POST", PASS)).await, 403);
+    assert_eq!(ask(&server, None, ("POST", PASS), &[]).await.0, 401);
+    let node = server.pki.identity("system:node:n", &["system:nodes"]);
+    assert_eq!(ask(&server, Some(node), ("POST", PASS), &[]).await.0, 403);
+    assert_eq!(server.call("POST", PASS, &[("impersonate-user", "bob")], "").await.0, 403);
+    assert_eq!(server.get(PASS, &[]).await.0, 405);
+    for seconds in ["0", "43201", "-1"] {
+        let path = format!("{PASS}?seconds={seconds}");
+        assert_eq!(server.call("POST", &path, &[], "").await.0, 400, "{seconds}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_and_its_watches_end_with_its_person() {
+    let server = server().await;
+    let anna = json!({"metadata": {"name": "anna"}});
+    let person = server.create("/apis/podium.dev/v1/people", &anna).await;
+    let binding = json!({
+        "metadata": {"name": "anna"}, "roleRef": {"kind": "ClusterRole", "name": "view"},
+        "subjects": [{"kind": "User", "name": "anna"}],
+    });
+    let bindings = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";
+    server.create(bindings, &binding).await;
+    let identity = || server.pki.identity_of("anna", &[PEOPLE], object::uid(&person));
+    let header = pass(&server, identity(), "").await;
+    assert_eq!(code(&server, &header, ("GET", "/api/v1/pods")).await, 403, "her roles hold");
+    let mut events = watch(&server, &header).await;
+    let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+    server.create(PODS, &json!({"metadata": {"name": "p"}, "spec": spec})).await;
+    assert_eq!(events.next().await.expect("an event")["type"], "ADDED");
+
+    assert_eq!(server.call("DELETE", ANNA, &[], "").await.0, 200);
+    assert_eq!(events.next().await, None);
+    server.create("/apis/podium.dev/v1/people", &anna).await;
+    assert_eq!(code(&server, &header, ("GET", PODS)).await, 401, "the name is another's now");
+    assert_eq!(ask(&server, Some(identity()), ("POST", PASS), &[]).await.0, 401);
+    server.stop().await;
+}
+
+/// Stands at the seconds that it is told.
+struct ManualClock(podium_types::Now, std::sync::atomic::AtomicU64);
+
+impl podium_api::host_traits::Clock for ManualClock {
+    fn now(&self) -> podium_types::Now {
+        let seconds = self.1.load(std::sync::atomic::Ordering::Relaxed);
+        podium_types::Now { wall: self.0.wall + std::time::Duration::from_secs(seconds), ..self.0 }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_and_its_watches_end_with_its_time() {
+    use podium_api::host_traits::{Clock as _, SystemClock, SystemIds};
+    let clock = Arc::new(ManualClock(SystemClock::default().now(), 0.into()));
+    let change = |old: podium_api::Pipeline| {
+        let (store, config) = (old.store().clone(), old.config().clone());
+        podium_api::Pipeline::new(store, clock.clone(), Arc::new(SystemIds), config)
+    };
+    let server = TestServer::start_with(Limits::default(), Arc::new(NoPodStreams), change).await;
+    let header = pass(&server, server.pki.self_signed(true), "?seconds=1").await;
+    assert_eq!(watch(&server, &header).await.next().await, None);
+    clock.1.store(1, std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(code(&server, &header, ("GET", PODS)).await, 401);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_other_site_rides_on_a_browsers_certificate() {
+    let server = server().await;
+    let (site, evil) = ("sec-fetch-site", ("origin", "https://evil.example"));
+    for (headers, expected) in [
+        (&[(site, "cross-site")][..], 403),
+        (&[(site, "same-site")], 403),
+        (&[BROWSER, evil], 403),
+        (&[BROWSER, ("origin", "null")], 403),
+        (&[BROWSER, ("origin", "https://localhost:30080")], 403),
+        (&[(site, "same-origin")], 200),
+        (&[(site, "none")], 200),
+        (&[BROWSER, ("origin", "https://localhost")], 200),
+        // A library, and a browser behind `kubectl proxy`.
+        (&[evil], 200),
+        (&[BROWSER, evil, ("x-forwarded-for", "127.0.0.1")], 200),
+    ] {
+        assert_eq!(server.get(PODS, headers).await.0, expected, "{headers:?}");
+    }
+    let (foreign, map) = ([(site, "cross-site")], r#"{"metadata": {"name": "c"}}"#);
+    assert_eq!(server.call("POST", CONFIG_MAPS, &foreign, map).await.0, 403);
+    assert_eq!(server.call("POST", PASS, &foreign, "").await.0, 403);
+    assert_eq!(server.get("/page/", &foreign).await.0, 200, "a link leads there");
+    server.stop().await;
+}

@@ -1,0 +1,79 @@
+//! Troubles are served as objects are, to those who may know of them.
+
+use http_body_util::BodyExt as _;
+
+use super::*;
+
+const GROUP: &str = "/apis/podium.dev/v1";
+
+/// A node that has never said that it is ready, and in each of two namespaces a pod on a node that is not there.
+async fn unwell() -> TestServer {
+    let server = server().await;
+    server.create("/api/v1/nodes", &json!({"metadata": {"name": "n1"}})).await;
+    for namespace in ["default", "kube-public"] {
+        let spec = json!({"nodeName": "n9", "containers": [{"name": "a", "image": "i"}]});
+        let pod = json!({"metadata": {"name": "web"}, "spec": spec});
+        server.create(&format!("/api/v1/namespaces/{namespace}/pods"), &pod).await;
+    }
+    server
+}
+
+fn names(list: &str) -> Vec<String> {
+    let name = |it: &Value| format!("{}/{}", object::namespace(it), object::name(it));
+    object::list_at(&parsed(list), &["items"]).iter().map(name).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn troubles_are_listed_selected_and_shown_in_rows_and_never_written() {
+    let server = unwell().await;
+    let (_, _, all) = server.get(&format!("{GROUP}/troubles"), &[]).await;
+    assert_eq!(names(&all), ["kube-system/node.n1", "default/pod.web", "kube-public/pod.web"]);
+    let (_, _, some) =
+        server.get(&format!("{GROUP}/troubles?fieldSelector=about.kind%3DNode"), &[]).await;
+    assert_eq!(names(&some), ["kube-system/node.n1"]);
+
+    let own = format!("{GROUP}/namespaces/default/troubles");
+    let (_, _, table) = server.get(&own, &[TABLE]).await;
+    let cells = &parsed(&table)["rows"][0]["cells"];
+    assert_eq!((&cells[0], &cells[2]), (&json!("pod.web"), &json!("NodeDown")), "{table}");
+    assert_eq!(cells[5], "Pod web is not ready: there is no node n9.");
+    let (_, _, fine) = server.get(&format!("{own}/service.kubernetes"), &[]).await;
+    assert_eq!(
+        (&parsed(&fine)["kind"], &parsed(&fine)["severity"]),
+        (&json!("Trouble"), &json!("Fine"))
+    );
+    assert_eq!(server.get(&format!("{own}/pod.none"), &[]).await.0, 404);
+    assert_eq!(server.get(&format!("{own}?watch=1"), &[]).await.0, 405);
+    assert_eq!(server.call("POST", &own, &[], "{}").await.0, 405);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_viewer_is_told_the_troubles_of_his_namespaces_and_no_others() {
+    let server = unwell().await;
+    let binding = json!({
+        "metadata": {"name": "bob"}, "roleRef": {"kind": "ClusterRole", "name": "view"},
+        "subjects": [{"kind": "User", "name": "bob"}],
+    });
+    for namespace in ["default", "kube-system"] {
+        let path =
+            format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/rolebindings");
+        server.create(&path, &binding).await;
+    }
+    for (path, code, listed) in [
+        ("namespaces/default/troubles", 200, &["default/pod.web"][..]),
+        ("namespaces/kube-system/troubles", 200, &[]),
+        ("namespaces/kube-system/troubles/node.n1", 403, &[]),
+        ("namespaces/default/troubles/namespace.kube-public", 404, &[]),
+        ("namespaces/kube-public/troubles/pod.web", 403, &[]),
+        ("troubles", 403, &[]),
+    ] {
+        let asked = request("GET", &format!("{GROUP}/{path}"), &[], "");
+        let answer =
+            server.send(Some(server.pki.identity("bob", &[])), asked).await.expect("an answer");
+        assert_eq!(answer.status(), code, "{path}");
+        let body = answer.into_body().collect().await.expect("a body").to_bytes();
+        assert_eq!(names(&String::from_utf8_lossy(&body)), listed, "{path}");
+    }
+    server.stop().await;
+}

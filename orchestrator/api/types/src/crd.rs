@@ -1,0 +1,181 @@
+//! Custom kinds: what a CustomResourceDefinition makes of each of its versions.
+//!
+//! A version is a [`ResourceDefinition`] like that of a built-in kind, with one form. Which definitions are served, how objects get from one
+//! version to another, and who runs their CEL rules is the API's to say. Which CustomResourceDefinitions are valid is with that kind.
+
+pub(crate) mod columns;
+mod json_path;
+pub mod naming;
+mod rules;
+mod scale;
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use crate::GroupResource;
+use crate::kind::{Kind, Name, domain_name};
+use crate::object::{self, at};
+use crate::resource::{ResourceDefinition, Scope, Subresource};
+use crate::schema::structural::{RULES, walk, walk_mut};
+use crate::schema::{self, Schema};
+use crate::selector::Field;
+use crate::validation::{Path, items, text};
+
+pub use scale::Scale;
+
+/// What a CustomResourceDefinition says of one version, beside what all kinds have.
+#[derive(Debug, Clone)]
+pub struct Version {
+    /// Whether it has paths.
+    pub served: bool,
+    /// Whether objects are written to the store in it.
+    pub stored: bool,
+    /// The revision of the CustomResourceDefinition that it was made of.
+    pub revision: u64,
+    /// The uid of that.
+    pub uid: String,
+    /// What those who use it are told, if it is deprecated.
+    pub warning: Option<String>,
+    /// `spec.conversion.webhook`, if objects are converted by it.
+    pub webhook: Option<Value>,
+    /// The schema without its descriptions, if it has CEL rules anywhere.
+    pub rules: Option<Arc<Value>>,
+    /// Where objects have their replicas, if they can be scaled.
+    pub scale: Option<Scale>,
+}
+
+/// One definition for each entry of `spec.versions`, served or not. Schemas are compiled when they are first used.
+#[must_use]
+pub fn definitions(crd: &Value, revision: u64) -> Vec<ResourceDefinition> {
+    let versions = items(&crd["spec"], "versions").iter();
+    versions.map(|version| definition(crd, version, revision)).collect()
+}
+
+/// Drops what the schema does not know, and tells nobody: for objects from the store and from conversion webhooks. Metadata stays.
+pub fn prune(definition: &ResourceDefinition, object: &mut Value) {
+    if let Some(node) = definition.forms[0].kind.schema.structure() {
+        schema::prune(node, object);
+    }
+}
+
+/// All CEL in a CustomResourceDefinition, rules and the expressions of their messages: the path of each field, and its text.
+#[must_use]
+pub fn expressions(crd: &Value) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for (index, version) in items(&crd["spec"], "versions").iter().enumerate() {
+        let root = format!("spec.versions[{index}].schema.openAPIV3Schema");
+        walk(schema_of(version), &Path::Root.child(&root), &mut |schema, path| {
+            for (index, rule) in items(schema, RULES).iter().enumerate() {
+                for field in ["rule", "messageExpression"] {
+                    let expression = text(rule, field);
+                    if !expression.is_empty() {
+                        let path = format!("{path}.{RULES}[{index}].{field}");
+                        found.push((path, expression.to_owned()));
+                    }
+                }
+            }
+        });
+    }
+    found
+}
+
+/// Greater for the version that clients should prefer: `v2`, `v1`, `v2beta1`, `v1alpha2`, `v1alpha1`, then all others from `a` to `z`.
+#[must_use]
+pub fn priority(version: &str) -> impl Ord + '_ {
+    let number = |text: &str| text.parse::<u64>().ok();
+    let known = version.strip_prefix('v').and_then(|rest| {
+        for (level, word) in ["alpha", "beta"].into_iter().enumerate() {
+            if let Some((major, minor)) = rest.split_once(word) {
+                return Some((level, number(major)?, number(minor)?));
+            }
+        }
+        Some((2, number(rest)?, 0))
+    });
+    (known, std::cmp::Reverse(version))
+}
+
+/// The schema in an entry of `spec.versions`.
+pub(crate) fn schema_of(version: &Value) -> &Value {
+    at(version, &["schema", "openAPIV3Schema"])
+}
+
+fn definition(crd: &Value, version: &Value, revision: u64) -> ResourceDefinition {
+    let (spec, names) = (&crd["spec"], &crd["spec"]["names"]);
+    let own = |name: &str| Name::Owned(name.to_owned());
+    let (group, name, kind) = (text(spec, "group"), text(version, "name"), text(names, "kind"));
+    let schema = Schema::custom(domain_name(group, name, kind), schema_of(version));
+    let mut kind = Kind::new(own(group), own(name), own(kind), schema.clone());
+    if let Some(name) = names["listKind"].as_str() {
+        kind = kind.listed_as(own(name));
+    }
+    let custom = said_of(crd, version, revision);
+    let status = version["subresources"]["status"].is_object().then(Subresource::status);
+    let scale = custom.scale.as_ref().map(|_| Subresource::scale());
+    let resource = GroupResource { group: own(group), resource: own(text(names, "plural")) };
+    let mut definition = ResourceDefinition {
+        scope: if spec["scope"] == "Cluster" { Scope::Cluster } else { Scope::Namespaced },
+        subresources: status.into_iter().chain(scale).collect(),
+        unconditional_update: false,
+        counts_generations: true,
+        custom: Some(Arc::new(custom)),
+        ..ResourceDefinition::of(resource, kind, rules::CustomResourceRules::new(schema, version))
+    };
+    let all = |field| items(names, field).iter().filter_map(Value::as_str).map(own).collect();
+    (definition.names.short, definition.names.categories) = (all("shortNames"), all("categories"));
+    if let Some(singular) = names["singular"].as_str() {
+        definition.names.singular = own(singular);
+    }
+    definition.selectable(items(version, "selectableFields").iter().map(selectable).collect())
+}
+
+fn said_of(crd: &Value, version: &Value, revision: u64) -> Version {
+    let conversion = &crd["spec"]["conversion"];
+    Version {
+        served: version["served"] == true,
+        stored: version["storage"] == true,
+        revision,
+        uid: object::uid(crd).to_owned(),
+        warning: (version["deprecated"] == true).then(|| warning(&crd["spec"], version)),
+        webhook: (conversion["strategy"] == "Webhook").then(|| conversion["webhook"].clone()),
+        rules: with_rules(schema_of(version)).map(Arc::new),
+        scale: Scale::of(version),
+    }
+}
+
+/// Unless the definition has words of its own, it names the best version, if that is a better one.
+fn warning(spec: &Value, version: &Value) -> String {
+    if let Some(warning) = version["deprecationWarning"].as_str() {
+        return warning.to_owned();
+    }
+    let (group, kind) = (text(spec, "group"), text(&spec["names"], "kind"));
+    let name = text(version, "name");
+    let others = items(spec, "versions").iter();
+    let others = others.filter(|it| it["served"] == true && it["deprecated"] != true);
+    let best = others.map(|it| text(it, "name")).max_by_key(|it| priority(it));
+    let better = best.filter(|best| priority(best) > priority(name));
+    let advice = better.map(|better| format!("; use {group}/{better} {kind}")).unwrap_or_default();
+    format!("{group}/{name} {kind} is deprecated{advice}")
+}
+
+fn with_rules(schema: &Value) -> Option<Value> {
+    let mut has_rules = false;
+    walk(schema, &Path::Root, &mut |schema, _| has_rules |= !items(schema, RULES).is_empty());
+    let mut schema = has_rules.then(|| schema.clone())?;
+    walk_mut(&mut schema, &mut |schema| {
+        schema.retain(|word, _| !["description", "title", "example"].contains(&word.as_str()));
+    });
+    Some(schema)
+}
+
+fn selectable(field: &Value) -> Field {
+    let name = text(field, "jsonPath").trim_start_matches('.').to_owned();
+    Field::read_by(name, |object, name| match name.split('.').fold(object, |it, name| &it[name]) {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    })
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,85 @@
+//! What the values of a custom kind mean: all that its schema says.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::Scale;
+use super::columns::Columns;
+use crate::object::{self, at, map_of};
+use crate::resource::Rules;
+use crate::schema::Schema;
+use crate::schema::structural::{HEAD, is_bounded};
+use crate::table::Column;
+use crate::validation::{Path, Report};
+
+pub(super) struct CustomResourceRules {
+    schema: Schema,
+    has_status: bool,
+    scale: Option<Scale>,
+    columns: Columns,
+}
+
+impl CustomResourceRules {
+    /// Of an entry of `spec.versions` with this schema.
+    pub(super) fn new(schema: Schema, version: &Value) -> Self {
+        let has_status = version["subresources"]["status"].is_object();
+        Self { schema, has_status, scale: Scale::of(version), columns: Columns::of(version) }
+    }
+}
+
+impl Rules for CustomResourceRules {
+    fn set_defaults(&self, object: &mut Value) {
+        if let Some(node) = self.schema.structure() {
+            node.set_defaults(object);
+        }
+    }
+
+    /// The first status is its default, if it has one.
+    fn prepare_create(&self, object: &mut Value) {
+        if self.has_status && map_of(object).remove("status").is_some() {
+            self.set_defaults(object);
+        }
+    }
+
+    /// Who writes a status writes no metadata.
+    fn prepare_part(&self, _: &str, new: &mut Value, old: &Value) {
+        let annotations = at(old, &["metadata"]).get("annotations").cloned();
+        object::set_metadata(new, "annotations", annotations);
+    }
+
+    /// Nobody knows where the spec of such a kind is: all counts but metadata.
+    fn needs_action(&self, new: &Value, old: &Value) -> bool {
+        let names = [new, old].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
+        names.filter(|name| !HEAD.contains(&name.as_str())).any(|it| new.get(it) != old.get(it))
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let Some(node) = self.schema.structure().filter(|_| is_bounded(report, object)) else {
+            return;
+        };
+        node.validate(report, &Path::Root, object, old);
+        if let Some(scale) = &self.scale {
+            scale.validate(report, object, false);
+        }
+    }
+
+    fn validate_part(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
+        let Some(node) = self.schema.structure().filter(|_| is_bounded(report, object)) else {
+            return;
+        };
+        if let (Some(node), Some(value)) = (node.property(part), object.get(part)) {
+            node.validate(report, &Path::Root.child(part), value, old.get(part));
+        }
+        if let Some(scale) = &self.scale {
+            scale.validate(report, object, true);
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        self.columns.all()
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        self.columns.cells(object, now)
+    }
+}

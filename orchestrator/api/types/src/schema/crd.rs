@@ -1,0 +1,66 @@
+//! The schema of a custom kind at rest.
+//!
+//! Most of such a schema is descriptions, which only OpenAPI documents show, and most versions of most kinds have no objects. So it is
+//! kept as packed text, and compiled when the first object comes.
+
+use std::io::{Read as _, Write as _};
+use std::sync::OnceLock;
+
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+use super::compile::compile;
+use super::structural::Node;
+use super::tree::{FieldType, Tree};
+
+/// Of less than this, packing saves less than it costs.
+const PACKED_FROM_BYTES: usize = 2048;
+
+pub(super) struct CrdSchema {
+    pub(super) definition: String,
+    /// Of the text as it is kept.
+    pub(super) digest: [u8; 32],
+    text: Box<[u8]>,
+    is_packed: bool,
+    compiled: OnceLock<Box<CompiledSchema>>,
+}
+
+pub(super) struct CompiledSchema {
+    pub(super) tree: Tree,
+    pub(super) root: FieldType,
+    pub(super) structure: Node,
+}
+
+impl CrdSchema {
+    pub(super) fn new(definition: String, schema: &Value) -> Self {
+        let mut text = serde_json::to_vec(schema).expect("a value is JSON");
+        let is_packed = text.len() >= PACKED_FROM_BYTES;
+        if is_packed {
+            let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
+            text = encoder.write_all(&text).and_then(|()| encoder.finish()).expect("in memory");
+        }
+        let (digest, compiled) = (Sha256::digest(&text).into(), OnceLock::new());
+        Self { definition, digest, text: text.into(), is_packed, compiled }
+    }
+
+    /// Null, if it is deeper than JSON is read; no definition like that is stored.
+    pub(super) fn given(&self) -> Value {
+        if !self.is_packed {
+            return serde_json::from_slice(&self.text).unwrap_or_default();
+        }
+        let mut text = Vec::new();
+        DeflateDecoder::new(&*self.text).read_to_end(&mut text).expect("packed here");
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    pub(super) fn compiled(&self) -> &CompiledSchema {
+        self.compiled.get_or_init(|| {
+            let given = self.given();
+            let (tree, root) = compile(&self.definition, &given);
+            Box::new(CompiledSchema { tree, root, structure: Node::root(&given) })
+        })
+    }
+}

@@ -1,0 +1,108 @@
+//! What a schema asks of a value.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::formats::{self, FormatCheck};
+use super::pattern::{Pattern, Patterns};
+use super::{INT_OR_STRING, LIST_KEYS, LIST_TYPE, Node, plain};
+use crate::validation::{items, text};
+
+/// The types of OpenAPI.
+pub(crate) const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
+/// As messages call it.
+pub(super) const INTEGER_OR_STRING: &str = "integer,string";
+
+/// One keyword. It says nothing of values of another type than its own.
+#[derive(Debug)]
+pub(super) enum Constraint {
+    Enum(Box<[Value]>),
+    Format(Box<str>, FormatCheck),
+    Pattern(Arc<Pattern>),
+    Int32,
+    /// With whether the bound itself is outside.
+    Minimum(f64, bool),
+    Maximum(f64, bool),
+    MultipleOf(f64),
+    AtLeast(SizeKind, usize),
+    AtMost(SizeKind, usize),
+    Required(Box<[Box<str>]>),
+    /// No fields but those that are named.
+    Closed,
+    /// No two items are the same in these fields; without any, as a whole.
+    Unique(Box<[Box<str>]>),
+    AllOf(Box<[Node]>),
+    AnyOf(Box<[Node]>),
+    OneOf(Box<[Node]>),
+    Not(Box<Node>),
+}
+
+/// What there can be too much of.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SizeKind {
+    Length,
+    Items,
+    Properties,
+}
+
+impl SizeKind {
+    pub(super) fn of(self, value: &Value) -> Option<usize> {
+        match (self, value) {
+            (Self::Length, Value::String(text)) => Some(text.chars().count()),
+            (Self::Items, Value::Array(items)) => Some(items.len()),
+            (Self::Properties, Value::Object(map)) => Some(map.len()),
+            _ => None,
+        }
+    }
+}
+
+/// The type that a schema asks for, if it does.
+pub(super) fn type_of(schema: &Value) -> Option<&'static str> {
+    if schema[INT_OR_STRING] == true {
+        return Some(INTEGER_OR_STRING);
+    }
+    TYPES.into_iter().find(|name| schema["type"] == *name)
+}
+
+/// All else.
+pub(super) fn of(schema: &Value, patterns: &mut Patterns) -> Box<[Constraint]> {
+    let words = schema.as_object().into_iter().flatten();
+    words.filter_map(|(word, value)| demand(schema, word, value, patterns)).collect()
+}
+
+fn demand(
+    schema: &Value,
+    word: &str,
+    value: &Value,
+    patterns: &mut Patterns,
+) -> Option<Constraint> {
+    let count = || value.as_i64().map(|count| usize::try_from(count).unwrap_or(0));
+    let names =
+        |word| items(schema, word).iter().filter_map(Value::as_str).map(Box::from).collect();
+    let list = value.as_array().filter(|list| !list.is_empty());
+    let mut nodes = || list.map(|list| list.iter().map(|it| Node::of(it, patterns)).collect());
+    Some(match word {
+        "enum" => Constraint::Enum(list?.iter().map(plain).collect()),
+        "format" if value == "int32" && text(schema, "type") == "integer" => Constraint::Int32,
+        "format" => Constraint::Format(value.as_str()?.into(), formats::test_of(value.as_str()?)?),
+        "minimum" => Constraint::Minimum(value.as_f64()?, schema["exclusiveMinimum"] == true),
+        "maximum" => Constraint::Maximum(value.as_f64()?, schema["exclusiveMaximum"] == true),
+        "multipleOf" => Constraint::MultipleOf(value.as_f64()?),
+        "minLength" => Constraint::AtLeast(SizeKind::Length, count()?),
+        "maxLength" => Constraint::AtMost(SizeKind::Length, count()?),
+        "minItems" => Constraint::AtLeast(SizeKind::Items, count()?),
+        "maxItems" => Constraint::AtMost(SizeKind::Items, count()?),
+        "minProperties" => Constraint::AtLeast(SizeKind::Properties, count()?),
+        "maxProperties" => Constraint::AtMost(SizeKind::Properties, count()?),
+        "required" => Constraint::Required(names("required")),
+        "additionalProperties" if *value == false => Constraint::Closed,
+        LIST_TYPE if value == "set" || value == "map" => Constraint::Unique(names(LIST_KEYS)),
+        "allOf" => Constraint::AllOf(nodes()?),
+        "anyOf" => Constraint::AnyOf(nodes()?),
+        "oneOf" => Constraint::OneOf(nodes()?),
+        "not" => Constraint::Not(Box::new(Node::of(value, patterns))),
+        "pattern" => Constraint::Pattern(patterns.get(value.as_str()?)),
+        _ => return None,
+    })
+}

@@ -1,0 +1,120 @@
+//! Which machine gets which volumes. Those that were on one machine stay together: a pod may need several.
+
+use std::collections::BTreeMap;
+
+use crate::format::{BackupManifest, CHUNK_BYTES, Volume, VolumeKind};
+
+/// By machine and disk, the bytes that are left for volumes.
+pub type FreeSpace = BTreeMap<String, BTreeMap<String, u64>>;
+
+/// For each machine that had volumes, the one that gets them: as `wished`, or the one of the same name, or the one that has got fewest, so
+/// that what was apart stays apart.
+///
+/// # Errors
+/// For whose volumes there is no room.
+pub fn place(
+    root: &BackupManifest,
+    mut rooms: FreeSpace,
+    wished: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, String> {
+    let mut groups = BTreeMap::<&str, Vec<&Volume>>::new();
+    for volume in &root.volumes {
+        groups.entry(&volume.node).or_default().push(volume);
+    }
+    if let Some(other) = wished.keys().find(|old| !groups.contains_key(old.as_str())) {
+        return Err(format!("the backup has no volumes of a machine {other}"));
+    }
+    let sum = |volumes: &[&Volume]| volumes.iter().map(|it| needs(it)).fold(0, u64::saturating_add);
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(old, volumes)| {
+        (!wished.contains_key(*old), !rooms.contains_key(*old), std::cmp::Reverse(sum(volumes)))
+    });
+    let mut places = BTreeMap::<String, String>::new();
+    for (old, volumes) in groups {
+        let allowed = rooms.iter().filter(|(name, _)| wished.get(old).is_none_or(|it| it == *name));
+        let fitting = allowed.filter_map(|(name, room)| Some((name, take(room, &volumes)?)));
+        let best = fitting.min_by_key(|(name, left)| {
+            let guests = places.values().filter(|it| it == name).count();
+            (
+                *name != old,
+                guests,
+                std::cmp::Reverse(left.values().copied().fold(0, u64::saturating_add)),
+            )
+        });
+        let (name, left) = best.map(|(name, left)| (name.clone(), left)).ok_or_else(|| {
+            let (whom, mebibytes) = (wished.get(old), sum(&volumes) >> 20);
+            let whom = whom.map_or_else(|| "no machine has".to_owned(), |it| format!("{it} has no"));
+            format!("{whom} room for the volumes of {old}, {mebibytes} MiB, on the disks that they ask for")
+        })?;
+        rooms.insert(name.clone(), left);
+        places.insert(old.to_owned(), name);
+    }
+    Ok(places)
+}
+
+/// A replicated volume comes as a snapshot, of which its first copy is made.
+fn needs(volume: &Volume) -> u64 {
+    let written = volume.chunks.saturating_mul(CHUNK_BYTES as u64);
+    match volume.sort {
+        VolumeKind::Local => volume.bytes,
+        VolumeKind::Snapshot => written,
+        VolumeKind::Replicated => volume.bytes.saturating_add(written),
+    }
+}
+
+/// What is left of a machine's disks, if it takes these as it will: each on the disk with most room.
+fn take(room: &BTreeMap<String, u64>, volumes: &[&Volume]) -> Option<BTreeMap<String, u64>> {
+    let mut room = room.clone();
+    for volume in volumes {
+        let meant =
+            room.iter_mut().filter(|(disk, _)| volume.disk.is_empty() || **disk == volume.disk);
+        let left = meant.map(|(_, left)| left).max()?;
+        *left = left.checked_sub(needs(volume))?;
+    }
+    Some(room)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn placed(volumes: &[(&str, u64)], rooms: &[(&str, u64)], wished: &[(&str, &str)]) -> String {
+        let volume = |(node, bytes): &(&str, u64)| Volume {
+            node: (*node).into(),
+            bytes: *bytes,
+            ..Volume::default()
+        };
+        let root = BackupManifest {
+            volumes: volumes.iter().map(volume).collect(),
+            ..BackupManifest::default()
+        };
+        let rooms =
+            rooms.iter().map(|(name, bytes)| ((*name).into(), [(String::new(), *bytes)].into()));
+        let wished = wished.iter().map(|(old, new)| ((*old).into(), (*new).into())).collect();
+        match place(&root, rooms.collect(), &wished) {
+            Ok(places) => {
+                places.iter().map(|(old, new)| format!("{old}>{new}")).collect::<Vec<_>>().join(" ")
+            }
+            Err(why) => why,
+        }
+    }
+
+    #[test]
+    fn what_was_together_stays_so_and_what_was_apart_too_while_there_is_room() {
+        let volumes = [("a", 5), ("a", 5), ("b", 3)];
+        assert_eq!(placed(&volumes, &[("x", 100), ("y", 9)], &[]), "a>x b>y");
+        assert_eq!(placed(&volumes, &[("x", 100), ("y", 2)], &[]), "a>x b>x");
+        assert_eq!(placed(&volumes, &[("b", 100), ("y", 20)], &[]), "a>y b>b");
+        assert_eq!(placed(&volumes, &[("x", 100), ("y", 20)], &[("b", "x")]), "a>y b>x");
+        assert!(
+            placed(&volumes, &[("x", 9), ("y", 9)], &[])
+                .starts_with("no machine has room for the volumes of a")
+        );
+        assert!(
+            placed(&volumes, &[("x", 100), ("y", 9)], &[("a", "y")]).starts_with("y has no room")
+        );
+        assert!(
+            placed(&volumes, &[("x", 100)], &[("c", "x")]).contains("no volumes of a machine c")
+        );
+    }
+}

@@ -1,0 +1,148 @@
+//! What is known after writes, and after power cuts.
+
+use futures::executor::block_on;
+use podium_store::disk::memory::MemoryDisk;
+
+use super::*;
+use crate::{LogPosition, MachineIdentity, MemberList};
+
+fn set() -> MemberSet {
+    let machine = |number: u8| MachineIdentity {
+        member: u64::from(number),
+        name: format!("n{number}"),
+        public_key: vec![number; 4],
+    };
+    MemberSet::new(ClusterId(7), [machine(1), machine(2)])
+}
+
+fn files() -> (MemoryDisk, StateFiles) {
+    let disk = MemoryDisk::default();
+    (disk.clone(), StateFiles::new(Arc::new(disk)))
+}
+
+fn accepted(set: Option<MemberSet>) -> BootstrapState {
+    BootstrapState::Blank { accepted: set }
+}
+
+#[test]
+fn what_was_accepted_is_known_after_a_power_cut_until_it_is_released() {
+    let (disk, files) = files();
+    let read = || {
+        let after = StateFiles::new(Arc::new(disk.after_power_cut()));
+        block_on(after.read(false)).expect("a standing")
+    };
+    assert_eq!(read(), accepted(None));
+    block_on(files.accept(&set())).expect("accepted");
+    assert_eq!(read(), accepted(Some(set())));
+    block_on(files.release()).expect("released");
+    block_on(files.release()).expect("released already");
+    assert_eq!(read(), accepted(None));
+}
+
+#[test]
+fn a_member_stays_one_wherever_the_power_was_cut() {
+    let (_, files) = files();
+    block_on(files.accept(&set())).expect("accepted");
+    for _ in 0..2 {
+        let standing = block_on(files.read(true)).expect("a standing");
+        assert_eq!(standing, BootstrapState::Member(ClusterId(7)));
+    }
+    let lost = block_on(files.read(false)).expect_err("the store is gone");
+    assert!(lost.to_string().contains("STATE has lost the store"), "{lost}");
+}
+
+#[test]
+fn a_worker_keeps_its_place() {
+    let (_, files) = files();
+    let joined = JoinResponse {
+        cluster: ClusterId(u128::MAX),
+        authority_pem: "pem".to_owned(),
+        pods: "10.244.3.0/24".to_owned(),
+        voters: vec![vec![1, 2]],
+    };
+    block_on(files.keep_joined(&joined)).expect("kept");
+    let standing = block_on(files.read(false)).expect("a standing");
+    assert_eq!(standing, BootstrapState::Worker(joined.cluster));
+    assert_eq!(block_on(files.read_joined()).expect("read"), Some(joined));
+}
+
+#[test]
+fn a_worker_becomes_a_member_when_it_has_the_log_and_a_member_a_worker_when_it_leaves() {
+    let joined = JoinResponse {
+        cluster: ClusterId(7),
+        authority_pem: "pem".to_owned(),
+        pods: "10.244.3.0/24".to_owned(),
+        voters: vec![vec![1, 2]],
+    };
+    let seat = |member, index| {
+        let at = LogPosition { term: 1, index };
+        MembershipState { member, list: MemberList { at, ..MemberList::default() } }
+    };
+    let standing =
+        |files: &StateFiles, has_store| block_on(files.read(has_store)).expect("a standing");
+    let (worker, member) =
+        (BootstrapState::Worker(ClusterId(7)), BootstrapState::Member(ClusterId(7)));
+    let (_, founder) = files();
+    block_on(founder.accept(&set())).expect("accepted");
+    assert_eq!(standing(&founder, true), member);
+    let (_, later) = files();
+    block_on(later.keep_joined(&joined)).expect("kept");
+    block_on(later.keep_seat(&seat(Some(4), 8))).expect("kept");
+    assert_eq!(standing(&later, false), worker, "it has a seat and not the log");
+    for files in [founder, later] {
+        assert_eq!(standing(&files, true), member);
+        block_on(files.leave(&joined, &seat(None, 9))).expect("left");
+        assert_eq!(standing(&files, true), worker, "whatever is left of the log");
+        assert_eq!(block_on(files.read_seat()).expect("read"), seat(None, 9));
+        block_on(files.keep_seat(&seat(Some(5), 10))).expect("kept");
+        assert_eq!(standing(&files, true), member);
+    }
+}
+
+#[test]
+fn an_accepted_set_of_the_first_version_is_read_for_ever() {
+    let (disk, files) = files();
+    block_on(files.accept(&set())).expect("accepted");
+    let bytes = block_on(files.contents(ACCEPTED)).expect("read").expect("the file");
+    let mut golden = vec![VERSION, 7, 2];
+    for machine in set().machines {
+        golden.extend(machine.0.0);
+        golden.extend([machine.1.member as u8, 2, b'n', b'0' + machine.1.member as u8, 4]);
+        golden.extend(machine.1.public_key);
+    }
+    assert_eq!(bytes, golden);
+    let other = block_on(disk.create(ACCEPTED)).expect("a file");
+    block_on(other.write(0, Bytes::from_static(&[9]))).expect("written");
+    assert!(block_on(files.read(false)).is_err());
+}
+
+#[test]
+fn what_a_version_that_landed_has_written_is_read_for_ever() {
+    let (disk, files) = files();
+    let joined =
+        r#"{"cluster": 7, "authority_pem": "pem", "pods": "10.244.3.0/24", "voters": [[9]]}"#;
+    let members = r#"{"5": {"key": [9], "votes": true}}"#;
+    let seat = format!(
+        r#"{{"member": 5, "list": {{"at": {{"term": 1, "index": 2}}, "members": {members}}}}}"#
+    );
+    for (name, text) in [(JOINED, joined.to_owned()), (SEAT, seat), (CLUSTER, "7\n".to_owned())] {
+        let file = block_on(disk.create(name)).expect("a file");
+        block_on(file.write(0, text.into())).expect("written");
+    }
+    let joined = block_on(files.read_joined()).expect("read").expect("joined");
+    assert_eq!((joined.cluster, joined.voters), (ClusterId(7), vec![vec![9]]));
+    let seat = block_on(files.read_seat()).expect("read");
+    assert_eq!((seat.member, seat.list.at), (Some(5), LogPosition { term: 1, index: 2 }));
+    assert_eq!(seat.list.voters(), [[9]]);
+    assert_eq!(block_on(files.read_cluster()).expect("read"), Some(ClusterId(7)));
+}
+
+#[test]
+fn membership_files_format_matches_its_fixtures() {
+    podium_formats::Format::new("membership-files", 1)
+        .bytes("accepted-prefix", [VERSION])
+        .postcard::<MemberSet>("accepted")
+        .json::<JoinResponse>("joined")
+        .json::<MembershipState>("seat")
+        .check();
+}

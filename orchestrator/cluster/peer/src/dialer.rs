@@ -1,0 +1,48 @@
+//! A machine that only calls: it does not listen, and looks for nobody. Thousands of them fit into a process that measures.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use tokio::net::TcpSocket;
+use tokio::time::timeout;
+
+use crate::identity::NodeKey;
+use crate::timeouts::PeerTimeouts;
+use crate::tls::{Protocol, Session, Tls};
+
+/// See the module.
+pub struct Dialer {
+    tls: Tls,
+    from: IpAddr,
+    pace: PeerTimeouts,
+}
+
+impl Dialer {
+    /// With this identity, from this address of the host.
+    ///
+    /// # Errors
+    /// TLS could not be set up.
+    pub fn new(key: &NodeKey, from: IpAddr, pace: PeerTimeouts) -> io::Result<Self> {
+        Ok(Self { tls: Tls::new(key, pace.patience).map_err(io::Error::other)?, from, pace })
+    }
+
+    /// Opens a session to the machine with this key.
+    ///
+    /// # Errors
+    /// It does not answer there.
+    pub async fn open(
+        &self,
+        to: SocketAddr,
+        key: &[u8],
+        protocol: Protocol,
+    ) -> io::Result<Session> {
+        let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.bind(SocketAddr::new(self.from, 0))?;
+        let connect = async { self.tls.secure(socket.connect(to).await?, to, protocol).await };
+        let secured = timeout(self.pace.connect, connect).await??;
+        match secured.key == key {
+            true => Ok(secured.into()),
+            false => Err(io::Error::other(format!("{to} is another machine"))),
+        }
+    }
+}

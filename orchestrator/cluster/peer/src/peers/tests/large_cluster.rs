@@ -1,0 +1,37 @@
+//! Large clusters.
+
+use super::*;
+use crate::Dialer;
+
+fn crowd(voter: &Node, worker: &Node) -> Option<LargeCluster> {
+    let mut crowd = LargeCluster::default();
+    crowd.add(voter.key.public(), &[], true);
+    crowd.add(worker.key.public(), &[IpAddr::from([127, 9, 9, 9])], false);
+    Some(crowd)
+}
+
+#[tokio::test]
+async fn in_a_crowd_a_worker_greets_nobody_and_still_reaches_its_voter() {
+    let (voter, worker) = (node("n1").await, node("n2").await);
+    worker.peers.try_address(voter.address());
+    voter.hears(&worker.key).await;
+    let meet = |one: &Node, other: &Node| one.peers.shared.sessions.has(&other.key.fingerprint());
+    for node in [&voter, &worker] {
+        node.peers.set_crowd(crowd(&voter, &worker));
+    }
+    until("they have parted", || !meet(&voter, &worker) && !meet(&worker, &voter)).await;
+    assert!(voter.peers.known().is_empty() && worker.peers.known().len() == 1);
+    assert!(voter.peers.shared.expects(IpAddr::from([127, 9, 9, 9])));
+    let session = worker.peers.open(voter.key.public(), Protocol::Trunk).await.expect("TLS");
+    assert_eq!(session.protocol(), Protocol::Trunk);
+    worker.peers.set_crowd(None);
+    until("it greets again", || meet(&worker, &voter)).await;
+}
+
+#[tokio::test]
+async fn a_caller_speaks_only_to_the_key_that_it_means() {
+    let (voter, own) = (node("n1").await, key());
+    let caller = Dialer::new(&own, IpAddr::from([127, 1, 0, 1]), pace()).expect("TLS");
+    caller.open(voter.address(), voter.key.public(), Protocol::Trunk).await.expect("it is the one");
+    caller.open(voter.address(), own.public(), Protocol::Trunk).await.expect_err("it is another");
+}

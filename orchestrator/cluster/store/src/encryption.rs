@@ -1,0 +1,274 @@
+//! The keys with which one member encrypts its log and its snapshots (ChaCha20-Poly1305, RFC 8439).
+//!
+//! ```text
+//!   one key ── a new one is durable ──► two: all that is written has the new one
+//!      ▲                                  │ the log goes on in a new file; a snapshot covers the old ones; they are removed
+//!      └──── the former is overwritten ◄──┘ (`store::rotation`)
+//! ```
+//!
+//! They are the member's own and never leave its disk: what travels is in the clear within the transport. They lie in one small file
+//! that is overwritten in its place, so whatever a key was used for is gone with it, in blocks that the file system has freed too.
+//! What keeps that file from a thief is the disk below it (docs/at-rest.md).
+//!
+//! Invariants: a key is durable before it is used; it is overwritten only when no file that will be read again needs it; no nonce is
+//! used twice, as each run counts them from a random one.
+
+pub(crate) mod file;
+
+use std::fmt;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::rand::{SecureRandom as _, SystemRandom};
+
+use crate::disk::{Disk, DiskFile};
+use crate::error::StoreError;
+use crate::format::{self, v3};
+use crate::two_slot_file::{self, PLACE_BYTES};
+
+const NAME: &str = "keys";
+/// What encrypting adds: a nonce in front, a tag behind.
+const OVERHEAD_BYTES: usize = NONCE_LEN + 16;
+
+/// What a member needs to have keys. Without it, it neither writes nor reads what is encrypted.
+#[derive(Debug, Clone, Copy)]
+pub struct Encryption {
+    /// Fills with bytes that nobody can guess: [`Encryption::system_random`], or the simulator's.
+    pub random: fn(&mut [u8]) -> io::Result<()>,
+    /// The time, in seconds since 1970, if a member with a blank disk is to get one before it writes anything. Otherwise it writes in the
+    /// clear until [`Store::rotate_key`](crate::Store::rotate_key): a version before [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel)
+    /// can read that.
+    pub begins_seconds: Option<u64>,
+}
+
+impl Encryption {
+    /// The kernel's random bytes.
+    ///
+    /// # Errors
+    /// It has none.
+    pub fn system_random(bytes: &mut [u8]) -> io::Result<()> {
+        SystemRandom::new().fill(bytes).map_err(|_| io::Error::other("there are no random bytes"))
+    }
+}
+
+/// The key that a member writes with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyStatus {
+    /// Each is higher than the one before.
+    pub number: u64,
+    /// When it was made, since 1970.
+    pub made_seconds: u64,
+    /// Whether all files have it, and the one before it is gone.
+    pub alone: bool,
+}
+
+/// One key, ready for use.
+pub(crate) struct Key {
+    written: v3::Key,
+    cipher: LessSafeKey,
+    next_nonce: Mutex<u128>,
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.written.fmt(formatter)
+    }
+}
+
+impl Key {
+    fn new(written: v3::Key, encryption: &Encryption) -> io::Result<Arc<Self>> {
+        let mut first = [0; 16];
+        (encryption.random)(&mut first)?;
+        let key = UnboundKey::new(&CHACHA20_POLY1305, &written.secret);
+        let cipher = LessSafeKey::new(key.expect("a key of this cipher has 32 bytes"));
+        Ok(Arc::new(Self { written, cipher, next_nonce: Mutex::new(u128::from_le_bytes(first)) }))
+    }
+
+    pub(crate) fn number(&self) -> u64 {
+        self.written.number
+    }
+
+    fn nonce(&self) -> [u8; NONCE_LEN] {
+        let mut next = self.next_nonce.lock().unwrap_or_else(PoisonError::into_inner);
+        *next = next.wrapping_add(1);
+        let bytes = next.to_le_bytes();
+        std::array::from_fn(|at| bytes[at])
+    }
+
+    /// Appends `clear`, encrypted. It is decrypted only for the same `place`.
+    pub(crate) fn encrypt(&self, place: &[u8], clear: &[u8], out: &mut Vec<u8>) {
+        let nonce = self.nonce();
+        out.reserve(clear.len() + OVERHEAD_BYTES);
+        out.extend_from_slice(&nonce);
+        let start = out.len();
+        out.extend_from_slice(clear);
+        let (nonce, place) = (Nonce::assume_unique_for_key(nonce), Aad::from(place));
+        let tag = self.cipher.seal_in_place_separate_tag(nonce, place, &mut out[start..]);
+        out.extend_from_slice(tag.expect("a frame is far below 256 GiB").as_ref());
+    }
+
+    /// None if it is not what this key has encrypted for this place.
+    pub(crate) fn decrypt<'a>(&self, place: &[u8], bytes: &'a mut [u8]) -> Option<&'a [u8]> {
+        let (nonce, rest) = bytes.split_first_chunk_mut()?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        self.cipher.open_in_place(nonce, Aad::from(place), rest).ok().map(|clear| &*clear)
+    }
+
+    /// The content of an entry of the log, as it is written.
+    pub(crate) fn encrypt_entry(&self, content: &v3::Content) -> Bytes {
+        let clear = postcard::to_extend(content, Vec::new());
+        let mut out = Vec::new();
+        self.encrypt(ENTRY, &clear.expect("writing to memory does not fail"), &mut out);
+        out.into()
+    }
+}
+
+/// The place of all entries: each says its position itself.
+const ENTRY: &[u8] = b"entry";
+
+/// The keys of one member; by default it can have none.
+#[derive(Debug, Default)]
+pub(crate) struct Keys {
+    encryption: Option<Encryption>,
+    held: Mutex<Option<KeyState>>,
+    /// Locked while they change.
+    file: futures::lock::Mutex<Option<Arc<dyn DiskFile>>>,
+}
+
+#[derive(Debug, Clone)]
+struct KeyState {
+    written: v3::Keys,
+    current: Arc<Key>,
+    former: Option<Arc<Key>>,
+}
+
+impl KeyState {
+    fn new(written: v3::Keys, encryption: &Encryption) -> io::Result<Self> {
+        let former = match &written.former {
+            v3::PreviousKey::Key(key) => Some(Key::new(key.clone(), encryption)?),
+            v3::PreviousKey::Gone | v3::PreviousKey::Clear => None,
+        };
+        Ok(Self { current: Key::new(written.current.clone(), encryption)?, former, written })
+    }
+}
+
+impl Keys {
+    /// Reads them, and mends their file.
+    pub(crate) async fn open(
+        disk: &dyn Disk,
+        encryption: Option<Encryption>,
+    ) -> Result<Self, StoreError> {
+        let Some(encryption) = encryption else { return Ok(Self::default()) };
+        let (file, written) =
+            two_slot_file::open(disk, NAME, |keys: &v3::Keys| keys.sequence).await?;
+        let keys = Self { encryption: Some(encryption), ..Self::default() };
+        if let Some(written) = written {
+            let failed = |error| StoreError::disk("mending the keys", error);
+            two_slot_file::mend(&*file, place(&written)).await.map_err(failed)?;
+            *keys.held() = Some(KeyState::new(written, &encryption).map_err(failed)?);
+        }
+        *keys.file.lock().await = Some(file);
+        Ok(keys)
+    }
+
+    fn held(&self) -> MutexGuard<'_, Option<KeyState>> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The one to write with.
+    pub(crate) fn current(&self) -> Option<Arc<Key>> {
+        self.held().as_ref().map(|held| held.current.clone())
+    }
+
+    pub(crate) fn status(&self) -> Option<KeyStatus> {
+        self.held().as_ref().map(|KeyState { written, .. }| KeyStatus {
+            number: written.current.number,
+            made_seconds: written.current.made_seconds,
+            alone: written.former == v3::PreviousKey::Gone,
+        })
+    }
+
+    fn numbered(&self, number: u64) -> Option<Arc<Key>> {
+        let held = self.held();
+        let held = held.as_ref()?;
+        held.former.iter().chain([&held.current]).find(|key| key.number() == number).cloned()
+    }
+
+    /// What an entry of the log says; none if no key here opens it.
+    pub(crate) fn decrypt_entry(&self, entry: v3::Entry) -> Option<v3::Content> {
+        let mut bytes = Vec::from(entry.content);
+        postcard::from_bytes(self.numbered(entry.key)?.decrypt(ENTRY, &mut bytes)?).ok()
+    }
+
+    /// Makes a new key the current one, with at least this number; unless the one before the current one is still there.
+    /// `blank`: there is no file yet that it would replace.
+    pub(crate) async fn add(&self, least: u64, made_seconds: u64, blank: bool) -> io::Result<()> {
+        let file = self.file.lock().await;
+        let (Some(file), Some(encryption)) = (&*file, &self.encryption) else {
+            return Err(io::Error::other("this member was not set up to have keys"));
+        };
+        let before = self.held().as_ref().map(|held| held.written.clone());
+        let (sequence, next, former) = match before {
+            None => (0, 1, if blank { v3::PreviousKey::Gone } else { v3::PreviousKey::Clear }),
+            Some(v3::Keys { sequence, current, former: v3::PreviousKey::Gone }) => {
+                let Some(next) = current.number.checked_add(1) else { return Ok(()) };
+                (sequence, next, v3::PreviousKey::Key(current))
+            }
+            Some(_) => return Ok(()),
+        };
+        let mut current = v3::Key { number: next.max(least), made_seconds, secret: [0; 32] };
+        (encryption.random)(&mut current.secret)?;
+        self.keep(&**file, v3::Keys { sequence, current, former }, encryption).await
+    }
+
+    /// Overwrites the key before the current one. No file may need it any more.
+    pub(crate) async fn forget_former(&self) -> io::Result<()> {
+        let file = self.file.lock().await;
+        let written = self.held().as_ref().map(|held| held.written.clone());
+        let (Some(file), Some(encryption), Some(written)) = (&*file, &self.encryption, written)
+        else {
+            return Ok(());
+        };
+        self.keep(&**file, v3::Keys { former: v3::PreviousKey::Gone, ..written }, encryption).await
+    }
+
+    async fn keep(
+        &self,
+        file: &dyn DiskFile,
+        mut written: v3::Keys,
+        encryption: &Encryption,
+    ) -> io::Result<()> {
+        written.sequence = written.sequence.saturating_add(1);
+        let held = KeyState::new(written, encryption)?;
+        two_slot_file::save(file, place(&held.written)).await?;
+        *self.held() = Some(held);
+        Ok(())
+    }
+}
+
+/// A whole place, so that nothing is left of a longer frame.
+fn place(written: &v3::Keys) -> Bytes {
+    let mut frame = format::to_vec(written);
+    frame.resize(PLACE_BYTES as usize, 0);
+    frame.into()
+}
+
+/// Makes a disk blank on which no member runs. Its keys are overwritten first, so that nothing can be read of the blocks that are freed.
+/// If this is cut short it has to be done again.
+///
+/// # Errors
+/// The disk's.
+pub async fn erase(disk: &dyn Disk) -> io::Result<()> {
+    if let Some(keys) = disk.open(NAME).await? {
+        keys.write_synced(0, vec![0; keys.length().await? as usize].into()).await?;
+    }
+    for name in disk.list().await? {
+        disk.remove(&name).await?;
+    }
+    disk.sync_names().await
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,148 @@
+//! A file that is written once from front to back, and encrypted: a snapshot.
+//!
+//! ```text
+//!   head: which key │ nonce, 4 KiB, tag │ nonce, 4 KiB, tag │ … │ nonce, the rest, tag
+//! ```
+//!
+//! Its users see what is in the clear, at the offsets that it would have there, so a snapshot is sent and taken as it is without a
+//! key. A piece belongs to its place in its file. For readers the file ends in front of a piece that does not decrypt: a snapshot
+//! without its end is damaged like any other.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, ready};
+
+use super::{Key, Keys, OVERHEAD_BYTES};
+use crate::disk::DiskFile;
+use crate::format::{self, Frame, v3};
+
+/// The head's frame is shorter.
+const HEAD_BYTES: u64 = 64;
+/// Small, so that damage elsewhere leaves the first piece, which says who the members are.
+const PIECE_BYTES: u64 = 4096;
+const WRITTEN_BYTES: u64 = PIECE_BYTES + OVERHEAD_BYTES as u64;
+
+/// A file as its users see it, and the number of its key if it has one.
+pub(crate) type OpenedFile = (Arc<dyn DiskFile>, Option<u64>);
+
+impl Keys {
+    /// An empty file, which encrypts if there is a key.
+    pub(crate) async fn begin_file(&self, file: Arc<dyn DiskFile>) -> io::Result<OpenedFile> {
+        let Some(key) = self.current() else { return Ok((file, None)) };
+        let head = v3::EncryptionHeader { key: key.number(), id: key.nonce() };
+        let mut frame = format::to_vec(&head);
+        frame.resize(HEAD_BYTES as usize, 0);
+        file.write(0, frame.into()).await?;
+        Ok(EncryptedFile::opened(file, key, &head))
+    }
+
+    /// A file to read. One that is in the clear is given as it is, and so is one whose key is not here: that is no snapshot.
+    pub(crate) async fn open_file(&self, file: Arc<dyn DiskFile>) -> io::Result<OpenedFile> {
+        if self.current().is_none() {
+            return Ok((file, None));
+        }
+        let bytes = file.read(0, HEAD_BYTES as usize).await?;
+        let head = Frame::read(&bytes).and_then(|frame| frame.decode::<v3::EncryptionHeader>());
+        Ok(match head.ok().and_then(|head| Some((self.numbered(head.key)?, head))) {
+            Some((key, head)) => EncryptedFile::opened(file, key, &head),
+            None => (file, None),
+        })
+    }
+}
+
+#[derive(Debug)]
+struct EncryptedFile {
+    file: Arc<dyn DiskFile>,
+    key: Arc<Key>,
+    id: [u8; 12],
+    /// How many pieces are full, and what the next one has so far: that is written again with what follows it.
+    end: futures::lock::Mutex<(u64, Vec<u8>)>,
+}
+
+impl EncryptedFile {
+    fn opened(file: Arc<dyn DiskFile>, key: Arc<Key>, head: &v3::EncryptionHeader) -> OpenedFile {
+        let end = futures::lock::Mutex::default();
+        (Arc::new(Self { file, key, id: head.id, end }), Some(head.key))
+    }
+
+    fn place(&self, piece: u64) -> Vec<u8> {
+        [&self.id[..], &piece.to_le_bytes()].concat()
+    }
+
+    async fn append(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut end = self.end.lock().await;
+        let (first, begun) = &*end;
+        if offset != first.saturating_mul(PIECE_BYTES).saturating_add(begun.len() as u64) {
+            return Err(only_appended());
+        }
+        let (first, clear) = (*first, [begun, bytes].concat());
+        let pieces = clear.len().div_ceil(PIECE_BYTES as usize);
+        let mut out = Vec::with_capacity(pieces * WRITTEN_BYTES as usize);
+        for (number, piece) in (first..).zip(clear.chunks(PIECE_BYTES as usize)) {
+            self.key.encrypt(&self.place(number), piece, &mut out);
+        }
+        self.file
+            .write(HEAD_BYTES.saturating_add(first.saturating_mul(WRITTEN_BYTES)), out.into())
+            .await?;
+        let full = clear.len() as u64 / PIECE_BYTES;
+        *end = (
+            first.saturating_add(full),
+            clear[full.saturating_mul(PIECE_BYTES) as usize..].to_vec(),
+        );
+        Ok(())
+    }
+
+    async fn read_clear(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        let (first, skipped) = (offset / PIECE_BYTES, (offset % PIECE_BYTES) as usize);
+        let pieces = (skipped + length).div_ceil(PIECE_BYTES as usize);
+        let at = HEAD_BYTES.saturating_add(first.saturating_mul(WRITTEN_BYTES));
+        let mut written = Vec::from(self.file.read(at, pieces * WRITTEN_BYTES as usize).await?);
+        let mut clear = Vec::with_capacity(written.len());
+        for (number, piece) in (first..).zip(written.chunks_mut(WRITTEN_BYTES as usize)) {
+            let Some(piece) = self.key.decrypt(&self.place(number), piece) else { break };
+            clear.extend_from_slice(piece);
+        }
+        clear.truncate(skipped + length);
+        let begin = skipped.min(clear.len());
+        Ok(Bytes::from(clear).slice(begin..))
+    }
+}
+
+fn only_appended() -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, "an encrypted file is only appended to")
+}
+
+impl DiskFile for EncryptedFile {
+    fn length(&self) -> BoxFuture<'_, io::Result<u64>> {
+        async move {
+            let written = self.file.length().await?.saturating_sub(HEAD_BYTES);
+            Ok(written.saturating_sub(
+                written.div_ceil(WRITTEN_BYTES).saturating_mul(OVERHEAD_BYTES as u64),
+            ))
+        }
+        .boxed()
+    }
+
+    fn read(&self, offset: u64, length: usize) -> BoxFuture<'_, io::Result<Bytes>> {
+        self.read_clear(offset, length).boxed()
+    }
+
+    fn write(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        async move { self.append(offset, &bytes).await }.boxed()
+    }
+
+    fn reserve(&self, _: u64) -> BoxFuture<'_, io::Result<()>> {
+        ready(Err(only_appended())).boxed()
+    }
+
+    fn truncate(&self, _: u64) -> BoxFuture<'_, io::Result<()>> {
+        ready(Err(only_appended())).boxed()
+    }
+
+    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
+        self.file.sync()
+    }
+}

@@ -1,0 +1,101 @@
+//! Whether the log can grow, and who is told when it cannot.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use futures::channel::oneshot;
+
+/// Whether the log waits for something that it needs to grow, mostly room on the disk, and who wants to know.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceMonitor {
+    full: AtomicBool,
+    /// One for each write under way, and some of those that have their answer.
+    waiting: Mutex<Vec<oneshot::Sender<()>>>,
+}
+
+impl SpaceMonitor {
+    pub(crate) fn is_full(&self) -> bool {
+        self.full.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_full(&self, full: bool) {
+        self.full.store(full, Ordering::Release);
+        if full {
+            self.waiting().clear();
+        }
+    }
+
+    /// Resolves when the log cannot grow.
+    pub(crate) async fn until_full(&self) {
+        loop {
+            // First the place, then the look: what comes between is not missed.
+            let told = self.take_place();
+            if self.is_full() {
+                return;
+            }
+            let _ = told.await;
+        }
+    }
+
+    fn take_place(&self) -> oneshot::Receiver<()> {
+        let mut waiting = self.waiting();
+        // Before the list grows, and so seldom that each write pays for looking at two others.
+        if waiting.len() == waiting.capacity() {
+            waiting.retain(|sender| !sender.is_canceled());
+            let left = waiting.len();
+            waiting.reserve(left);
+        }
+        let (sender, receiver) = oneshot::channel();
+        waiting.push(sender);
+        receiver
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Vec<oneshot::Sender<()>>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::task::{Context, Wake, Waker};
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct WakeFlag(AtomicBool);
+
+    impl Wake for WakeFlag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn however_many_wait_none_is_woken_before_the_log_is_full() {
+        let room = SpaceMonitor::default();
+        let wait = |_| {
+            let (mut full, woken) = (room.until_full().boxed(), Arc::<WakeFlag>::default());
+            let waker = Waker::from(Arc::clone(&woken));
+            assert!(full.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+            (full, woken)
+        };
+        let all: Vec<_> = (0..1000).map(wait).collect();
+        assert!(!all.iter().any(|(_, woken)| woken.0.load(Ordering::Relaxed)));
+        room.set_full(true);
+        for (full, woken) in all {
+            assert!(woken.0.load(Ordering::Relaxed) && full.now_or_never().is_some());
+        }
+    }
+
+    #[test]
+    fn who_waits_no_more_is_forgotten() {
+        let room = SpaceMonitor::default();
+        for _ in 0..1000 {
+            assert_eq!(room.until_full().now_or_never(), None);
+        }
+        assert!(room.waiting().len() < 10);
+    }
+}

@@ -1,0 +1,94 @@
+//! The leader's part in who belongs to the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use openraft::async_runtime::{Instant as _, WatchReceiver as _};
+use openraft::metrics::RaftMetrics;
+use openraft::{AsyncRuntime, ChangeMembers, Precondition, ServerState};
+
+use super::{Core, Store, stopped, write_error};
+use crate::consensus::{Term, TypeConfig, log_id, membership, position};
+use crate::error::StoreError;
+use crate::member::MemberId;
+use crate::membership_admin::{MemberChange, MembershipAdmin, MembershipSnapshot};
+
+/// Whoever lacks no more than this many entries has nearly all: some batches are always on their way.
+const BEHIND_MAX: u64 = 2_000;
+
+impl<R: AsyncRuntime> MembershipAdmin for Store<R> {
+    fn roll(&self) -> Option<MembershipSnapshot> {
+        self.core.roll()
+    }
+
+    fn change<'a>(
+        &'a self,
+        roll: &'a MembershipSnapshot,
+        change: MemberChange,
+    ) -> BoxFuture<'a, Result<(), StoreError>> {
+        self.core.change(roll, change).boxed()
+    }
+
+    fn hand_over(&self, to: MemberId) -> BoxFuture<'_, Result<(), StoreError>> {
+        let asked = async move { self.core.raft.trigger().transfer_leader(to).await };
+        asked.map(|asked| asked.map_err(|fatal| stopped(&fatal))).boxed()
+    }
+}
+
+impl<R: AsyncRuntime> Core<R> {
+    fn roll(&self) -> Option<MembershipSnapshot> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if metrics.state != ServerState::Leader {
+            return None;
+        }
+        let stored = &metrics.membership_config;
+        Some(MembershipSnapshot {
+            leader: self.member(),
+            term: metrics.current_term,
+            membership: membership(stored.membership()),
+            following: self.following(&metrics),
+            position: stored.log_id().as_ref().map(position),
+        })
+    }
+
+    fn following(&self, metrics: &RaftMetrics<TypeConfig<R>>) -> BTreeSet<MemberId> {
+        let (now, patience) =
+            (R::Instant::now(), self.config.timings.election_max.saturating_mul(5));
+        let last = metrics.last_log_index.unwrap_or(0);
+        let answered = metrics.heartbeat.iter().flatten();
+        let answers = answered
+            .filter(|(_, at)| at.is_some_and(|at| now.saturating_duration_since(*at) < patience));
+        let held = |id: &MemberId| metrics.replication.as_ref()?.get(id)?.as_ref();
+        let follows = answers.map(|(id, _)| *id).filter(|id| {
+            held(id).is_some_and(|held| held.index().saturating_add(BEHIND_MAX) >= last)
+        });
+        follows.chain([self.member()]).collect()
+    }
+
+    async fn change(
+        &self,
+        roll: &MembershipSnapshot,
+        change: MemberChange,
+    ) -> Result<(), StoreError> {
+        let change = match change {
+            MemberChange::Learn(member) => {
+                ChangeMembers::AddNodes(BTreeMap::from([(member.id, member)]))
+            }
+            MemberChange::Dismiss(member) => ChangeMembers::RemoveNodes([member].into()),
+            MemberChange::Elect(voters) => ChangeMembers::ReplaceAllVoters(voters),
+            // Openraft goes on to the newer of two sets, whatever is asked of it.
+            MemberChange::Settle => ChangeMembers::AddVoterIds(BTreeSet::new()),
+        };
+        let unchanged = [
+            Precondition::CommittedLeaderId { committed_leader_id: Term::new(roll.term) },
+            Precondition::LastMembershipLogId { last_membership_log_id: roll.position.map(log_id) },
+        ];
+        let changed = self.raft.change_membership_if(change, false, unchanged);
+        match R::timeout(self.config.timings.request, changed).await {
+            Ok(changed) => changed.map(drop).map_err(|error| write_error::<R>(&error)),
+            Err(_) => Err(StoreError::Timeout),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Whose key is whose, for those who let sessions in.
+//!
+//! A voter has tens of thousands of sessions, and each has to end when its machine is no longer of the cluster. So they are woken
+//! only when some key has lost its name, never by a machine that comes or changes.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::watch;
+
+use crate::machine_directory::MachineDirectory;
+
+/// See the module. Cheap to clone.
+#[derive(Clone)]
+pub struct KeyIndex(watch::Receiver<BTreeMap<Vec<u8>, String>>);
+
+impl KeyIndex {
+    /// Of the machines in a directory, as long as that is kept.
+    #[must_use]
+    pub fn follow(mut directory: watch::Receiver<MachineDirectory>) -> Self {
+        let (sender, receiver) = watch::channel(by_key(&directory.borrow_and_update()));
+        tokio::spawn(async move {
+            while directory.changed().await.is_ok() {
+                let now = by_key(&directory.borrow_and_update());
+                sender.send_if_modified(|known| {
+                    let before = std::mem::replace(known, now);
+                    before.iter().any(|(key, name)| known.get(key) != Some(name))
+                });
+            }
+        });
+        Self(receiver)
+    }
+
+    /// The name of the machine with this key.
+    #[must_use]
+    pub fn of(&self, key: &[u8]) -> Option<String> {
+        self.0.borrow().get(key).cloned()
+    }
+
+    /// Returns when some key has lost its name since this clone last asked; false if none ever will. Safe to cancel.
+    pub async fn revocation(&mut self) -> bool {
+        self.0.changed().await.is_ok()
+    }
+}
+
+/// Of two machines with one key, it is the first's.
+fn by_key(directory: &MachineDirectory) -> BTreeMap<Vec<u8>, String> {
+    let mut names = BTreeMap::new();
+    for (name, entry) in directory.iter().filter(|(_, entry)| !entry.key.is_empty()) {
+        names.entry(entry.key.clone()).or_insert_with(|| name.clone());
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::machine_directory::Entry;
+
+    #[tokio::test]
+    async fn sessions_are_woken_by_who_goes_and_not_by_who_comes() {
+        let directory = watch::Sender::new(MachineDirectory::new());
+        let mut names = KeyIndex::follow(directory.subscribe());
+        let entry = |key: &[u8]| Entry { key: key.to_vec(), ..Entry::default() };
+        directory.send_replace([("n1".into(), entry(&[1])), ("n2".into(), entry(&[]))].into());
+        while names.of(&[1]).is_none() {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!((names.of(&[]), names.revocation().now_or_never()), (None, None));
+        directory.send_replace([("n1".into(), entry(&[]))].into());
+        assert!(names.revocation().await);
+        assert_eq!(names.of(&[1]), None);
+    }
+}

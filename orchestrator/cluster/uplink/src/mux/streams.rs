@@ -1,0 +1,338 @@
+//! The lanes of one connection: their frames, what waits in each direction, and how much may.
+//!
+//! Invariant: whatever the other end says or leaves unread, no more is kept than a window for each lane, and twice
+//! [`OUT_BYTES`]. A lane at rest has next to no buffer.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
+
+use super::SessionKind;
+
+/// What may be on its way on a lane: megabytes a second across a continent, and a second of the slowest line that a machine has.
+pub(super) const WINDOW_BYTES: usize = 128 * 1024;
+/// All pods of a node may call at once, each more than once.
+pub(super) const LANES_MAX: usize = 256;
+/// So many more are for beats alone: a node whose calls all wait for a busy voter is not to be taken for dead.
+const BEAT_LANES: usize = 2;
+/// Lanes wait while so much is not sent. Only one who opens and closes lanes without reading gets it to twice that.
+const OUT_BYTES: usize = 1024 * 1024;
+/// A buffer that is empty keeps so much room: enough for a beat.
+const SPARE_BYTES: usize = 256;
+
+const HEAD_BYTES: usize = 7;
+const OPEN_CALLS: u8 = 0;
+const OPEN_BEATS: u8 = 1;
+const DATA: u8 = 2;
+const MORE: u8 = 3;
+const CLOSE: u8 = 4;
+
+/// See the module. Clones are the same.
+#[derive(Clone, Default)]
+pub(super) struct MuxStreams(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    ends: BTreeMap<u32, StreamState>,
+    last_id: u32,
+    /// What has come of the next frame's head.
+    head: Vec<u8>,
+    /// How many bytes of the present frame are still to come, and for which lane if they are for one.
+    body: (usize, Option<u32>),
+    out: VecDeque<u8>,
+    carrier: Option<Waker>,
+    /// When bytes were first said after the last had come.
+    owed: Option<Instant>,
+    creditor: Option<Waker>,
+    is_over: bool,
+}
+
+/// This end of a lane.
+#[derive(Default)]
+struct StreamState {
+    inbox: VecDeque<u8>,
+    /// What was read of it, and the other end has not been allowed again.
+    read_bytes: usize,
+    /// What was written, and has not been allowed again.
+    written_bytes: usize,
+    is_closed: bool,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+/// A session within a connection. Dropping it closes it, behind what was written.
+pub(super) struct MuxStream {
+    lanes: MuxStreams,
+    id: u32,
+}
+
+impl MuxStreams {
+    pub(super) fn open(&self, purpose: SessionKind) -> Result<MuxStream, &'static str> {
+        let mut state = self.lock();
+        if state.is_over {
+            return Err("the connection has ended");
+        }
+        if state.is_full(purpose == SessionKind::Beats) {
+            return Err("too many calls are under way");
+        }
+        let mut id = state.last_id.wrapping_add(1);
+        while state.ends.contains_key(&id) {
+            id = id.wrapping_add(1);
+        }
+        state.last_id = id;
+        state.ends.insert(id, StreamState::default());
+        let kind = match purpose {
+            SessionKind::Calls => OPEN_CALLS,
+            SessionKind::Beats => OPEN_BEATS,
+        };
+        state.say(kind, id, &[]);
+        Ok(MuxStream { lanes: self.clone(), id })
+    }
+
+    /// Takes bytes of the connection; gives the lanes that the other end has opened by them.
+    pub(super) fn receive(&self, bytes: &[u8]) -> io::Result<Vec<(SessionKind, MuxStream)>> {
+        let opened = self.lock().receive(bytes)?;
+        let lane = |(purpose, id)| (purpose, MuxStream { lanes: self.clone(), id });
+        Ok(opened.into_iter().map(lane).collect())
+    }
+
+    /// Ready when all is written; the task is woken when there is more.
+    pub(super) fn poll_send(
+        &self,
+        context: &mut Context<'_>,
+        mut session: Pin<&mut impl AsyncWrite>,
+    ) -> Poll<io::Result<()>> {
+        let mut state = self.lock();
+        state.carrier = Some(context.waker().clone());
+        while !state.out.is_empty() {
+            let was_full = state.out.len() >= OUT_BYTES;
+            match ready!(session.as_mut().poll_write(context, state.out.as_slices().0))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => consume(&mut state.out, written),
+            }
+            if was_full {
+                state.ends.values_mut().for_each(|end| wake(&mut end.writer));
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    pub(super) fn end(&self) {
+        let mut state = self.lock();
+        (state.is_over, state.out, state.carrier) = (true, VecDeque::new(), None);
+        state.ends.values_mut().for_each(StreamState::close);
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.lock().is_over
+    }
+
+    pub(super) fn owed(&self) -> Option<Instant> {
+        self.lock().owed
+    }
+
+    pub(super) fn poll_answered(&self, context: &Context<'_>) -> Poll<()> {
+        let mut state = self.lock();
+        if state.owed.is_none() {
+            return Poll::Ready(());
+        }
+        state.creditor = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn is_full(&self, for_beats: bool) -> bool {
+        self.ends.len() >= LANES_MAX + if for_beats { BEAT_LANES } else { 0 }
+    }
+
+    fn say(&mut self, kind: u8, id: u32, bytes: &[u8]) {
+        self.out.reserve(HEAD_BYTES + bytes.len());
+        self.out.push_back(kind);
+        self.out.extend(id.to_le_bytes());
+        self.out.extend((bytes.len() as u16).to_le_bytes());
+        self.out.extend(bytes);
+        wake(&mut self.carrier);
+    }
+
+    fn receive(&mut self, mut bytes: &[u8]) -> io::Result<Vec<(SessionKind, u32)>> {
+        self.owed = None;
+        wake(&mut self.creditor);
+        let mut opened = Vec::new();
+        while !bytes.is_empty() {
+            let (left, lane) = self.body;
+            let wanted = if left > 0 { left } else { HEAD_BYTES - self.head.len() };
+            let (taken, rest) = bytes.split_at(wanted.min(bytes.len()));
+            bytes = rest;
+            if left > 0 {
+                self.body.0 -= taken.len();
+                // What comes for a lane that was closed here is passed over.
+                lane.and_then(|id| self.ends.get_mut(&id)).map_or(Ok(()), |end| end.take(taken))?;
+                continue;
+            }
+            self.head.extend(taken);
+            if let [kind, a, b, c, d, e, f] = self.head[..] {
+                let id = u32::from_le_bytes([a, b, c, d]);
+                self.head.clear();
+                self.body = (u16::from_le_bytes([e, f]).into(), (kind == DATA).then_some(id));
+                opened.extend(self.heed(kind, id)?.map(|purpose| (purpose, id)));
+            }
+        }
+        match self.out.len() > 2 * OUT_BYTES {
+            true => Err(io::Error::other("the other end does not read")),
+            false => Ok(opened),
+        }
+    }
+
+    /// Does what the head of a frame says; gives the purpose of a lane that it opens.
+    fn heed(&mut self, kind: u8, id: u32) -> io::Result<Option<SessionKind>> {
+        let is_full = self.is_full(kind == OPEN_BEATS);
+        match (kind, self.ends.get_mut(&id)) {
+            (OPEN_CALLS | OPEN_BEATS, Some(_)) => {
+                return Err(io::Error::other("the other end opens a lane twice"));
+            }
+            (OPEN_CALLS | OPEN_BEATS, None) if is_full => self.say(CLOSE, id, &[]),
+            (OPEN_CALLS | OPEN_BEATS, None) => {
+                self.ends.insert(id, StreamState::default());
+                return Ok(Some(if kind == OPEN_CALLS {
+                    SessionKind::Calls
+                } else {
+                    SessionKind::Beats
+                }));
+            }
+            (MORE, Some(end)) => {
+                end.written_bytes = end.written_bytes.saturating_sub(WINDOW_BYTES / 2);
+                wake(&mut end.writer);
+            }
+            (CLOSE, Some(end)) => end.close(),
+            _ => {}
+        }
+        Ok(None)
+    }
+}
+
+impl StreamState {
+    fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.read_bytes + self.inbox.len() + bytes.len() > WINDOW_BYTES {
+            return Err(io::Error::other("the other end says more than it was allowed"));
+        }
+        self.inbox.extend(bytes);
+        wake(&mut self.reader);
+        Ok(())
+    }
+
+    fn close(&mut self) {
+        self.is_closed = true;
+        wake(&mut self.reader);
+        wake(&mut self.writer);
+    }
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
+    }
+}
+
+fn consume(buffer: &mut VecDeque<u8>, bytes: usize) {
+    buffer.drain(..bytes);
+    if buffer.is_empty() {
+        // What comes next is in one piece again.
+        buffer.clear();
+        buffer.shrink_to(SPARE_BYTES);
+    }
+}
+
+impl AsyncRead for MuxStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut state = self.lanes.lock();
+        let Some(end) = state.ends.get_mut(&self.id) else { return Poll::Ready(Ok(())) };
+        if end.inbox.is_empty() && !end.is_closed {
+            end.reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        let (there, _) = end.inbox.as_slices();
+        let bytes = there.len().min(buffer.remaining()).min(WINDOW_BYTES / 2);
+        buffer.put_slice(&there[..bytes]);
+        consume(&mut end.inbox, bytes);
+        end.read_bytes += bytes;
+        if end.read_bytes >= WINDOW_BYTES / 2 && !end.is_closed {
+            end.read_bytes -= WINDOW_BYTES / 2;
+            state.say(MORE, self.id, &[]);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for MuxStream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let mut state = self.lanes.lock();
+        let is_full = state.out.len() >= OUT_BYTES;
+        let Some(end) = state.ends.get_mut(&self.id).filter(|end| !end.is_closed) else {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        };
+        let allowed = (WINDOW_BYTES - end.written_bytes).min(u16::MAX.into());
+        if allowed == 0 || is_full {
+            end.writer = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        let bytes = &bytes[..bytes.len().min(allowed)];
+        end.written_bytes += bytes.len();
+        state.owed.get_or_insert_with(Instant::now);
+        state.say(DATA, self.id, bytes);
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    /// What was written is sent without being asked for.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// No lane is half closed.
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for MuxStream {
+    fn drop(&mut self) {
+        let mut state = self.lanes.lock();
+        if state.ends.remove(&self.id).is_some_and(|end| !end.is_closed) {
+            state.say(CLOSE, self.id, &[]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_trunk_format_matches_its_fixtures() {
+        let mut state = State::default();
+        for kind in [OPEN_CALLS, OPEN_BEATS, DATA, MORE, CLOSE] {
+            state.say(kind, 7, if kind == DATA { b"body" } else { b"" });
+        }
+        podium_formats::Format::new("peer-trunk", 1)
+            .bytes("frames", state.out.make_contiguous())
+            .bytes("window", (WINDOW_BYTES as u64).to_le_bytes())
+            .check();
+    }
+}

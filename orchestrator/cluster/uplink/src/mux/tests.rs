@@ -1,0 +1,133 @@
+use std::sync::{Arc, Mutex};
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::streams::{LANES_MAX, WINDOW_BYTES};
+use super::*;
+use crate::transport::{Connect, ConnectResult, MuxTransport, VoterTransport as _};
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// A voter that repeats what it hears on lanes for calls, and never reads those for beats.
+fn echo(session: DuplexStream) -> JoinHandle<io::Result<()>> {
+    tokio::spawn(carry(session, |purpose, lane| async move {
+        let (mut incoming, mut outgoing) = split(lane);
+        match purpose {
+            SessionKind::Calls => drop(tokio::io::copy(&mut incoming, &mut outgoing).await),
+            SessionKind::Beats => std::future::pending().await,
+        }
+    }))
+}
+
+async fn repeats(lane: &mut Box<dyn Session>, said: &[u8]) {
+    let (mut incoming, mut outgoing) = split(lane);
+    let mut heard = vec![0; said.len()];
+    let both =
+        async { tokio::try_join!(outgoing.write_all(said), incoming.read_exact(&mut heard)) };
+    timeout(LIMIT, both).await.expect("in time").expect("repeated");
+    assert!(heard == said);
+}
+
+#[tokio::test]
+async fn a_lane_that_is_not_read_holds_up_no_other() {
+    let (here, there) = duplex(1000);
+    let (trunk, voter) = (MuxConnection::start(here), echo(there));
+    let mut stuck = trunk.open(SessionKind::Beats).expect("a lane");
+    stuck.write_all(&vec![0; WINDOW_BYTES]).await.expect("a window is allowed");
+    let much: Vec<u8> = (0..5 * WINDOW_BYTES).map(|at| (at % 251) as u8).collect();
+    let [mut one, mut two] = [(); 2].map(|()| trunk.open(SessionKind::Calls).expect("a lane"));
+    tokio::join!(repeats(&mut one, &much), repeats(&mut two, &much[7..]));
+    assert!(stuck.write_all(&[0]).now_or_never().is_none());
+    voter.abort();
+    assert_eq!(timeout(LIMIT, one.read(&mut [0])).await.expect("in time").expect("the end"), 0);
+    assert!(trunk.is_over() && stuck.write_all(&[0]).await.is_err());
+}
+
+#[tokio::test]
+async fn lanes_that_are_closed_make_room_at_both_ends() {
+    let (here, there) = duplex(1000);
+    let (trunk, _voter) = (MuxConnection::start(here), echo(there));
+    for _ in 0..2 * LANES_MAX {
+        repeats(&mut trunk.open(SessionKind::Calls).expect("a lane"), b"word").await;
+    }
+    let all: Vec<_> = std::iter::from_fn(|| trunk.open(SessionKind::Calls).ok()).collect();
+    assert_eq!(all.len(), LANES_MAX);
+    assert!(trunk.open(SessionKind::Beats).is_ok(), "calls leave room for beats");
+}
+
+#[tokio::test]
+async fn what_is_said_on_a_trunk_stays_as_it_is() {
+    let (here, mut there) = duplex(1000);
+    let trunk = MuxConnection::start(here);
+    let mut lane = trunk.open(SessionKind::Beats).expect("a lane");
+    lane.write_all(b"ab").await.expect("written");
+    // A kind of a later version, and an answer.
+    there.write_all(b"\x09\x01\0\0\0\x01\0x\x02\x01\0\0\0\x01\0y").await.expect("written");
+    assert_eq!(lane.read_u8().await.expect("an answer"), b'y');
+    drop(lane);
+    let mut said = [0; 23];
+    there.read_exact(&mut said).await.expect("read");
+    assert_eq!(&said, b"\x01\x01\0\0\0\0\0\x02\x01\0\0\0\x02\0ab\x04\x01\0\0\0\0\0");
+}
+
+#[tokio::test]
+async fn a_worker_that_says_more_than_it_may_loses_its_trunk() {
+    let (mut here, there) = duplex(1000);
+    let voter = echo(there);
+    let frame = [b"\x02\x01\0\0\0\xff\xff".as_slice(), &[0; 0xffff]].concat();
+    let said = [b"\x01\x01\0\0\0\0\0".as_slice(), &frame, &frame, &frame].concat();
+    assert!(timeout(LIMIT, here.write_all(&said)).await.expect("in time").is_err());
+    let error = voter.await.expect("no panic").expect_err("it has ended");
+    assert!(error.to_string().contains("more than it was allowed"), "{error}");
+}
+
+/// Gives the other end of each connection to the test.
+struct FakeConnector {
+    has_trunks: bool,
+    ends: Mutex<Vec<(Protocol, DuplexStream)>>,
+}
+
+impl Connect for FakeConnector {
+    fn connect<'a>(&'a self, _: &'a [u8], mut protocol: Protocol) -> BoxFuture<'a, ConnectResult> {
+        if protocol == Protocol::Trunk && !self.has_trunks {
+            protocol = Protocol::Node;
+        }
+        let (here, there) = duplex(1000);
+        self.ends.lock().expect("it").push((protocol, there));
+        Box::pin(async move { Ok((protocol, Box::new(here) as Box<dyn Session>)) })
+    }
+}
+
+fn switchboard(has_trunks: bool, silence: Duration) -> (Arc<FakeConnector>, MuxTransport) {
+    let board = Arc::new(FakeConnector { has_trunks, ends: Mutex::default() });
+    (Arc::clone(&board), MuxTransport::new(board, silence))
+}
+
+#[tokio::test]
+async fn sessions_share_a_connection_unless_the_voter_is_of_the_version_before() {
+    let (trunk, node, beat) = (Protocol::Trunk, Protocol::Node, Protocol::Beat);
+    for (has_trunks, expected) in [(true, vec![trunk]), (false, vec![node, node, beat])] {
+        let (board, trunks) = switchboard(has_trunks, LIMIT);
+        for purpose in [SessionKind::Calls, SessionKind::Beats] {
+            trunks.open(&[1], purpose).await.expect("a session");
+        }
+        let made: Vec<_> = board.ends.lock().expect("it").iter().map(|end| end.0).collect();
+        assert_eq!(made, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_trunk_that_owes_an_answer_for_too_long_is_replaced() {
+    let (board, trunks) = switchboard(true, Duration::from_nanos(1));
+    let mut first = trunks.open(&[1], SessionKind::Beats).await.expect("a session");
+    trunks.open(&[1], SessionKind::Calls).await.expect("a session");
+    assert_eq!(board.ends.lock().expect("it").len(), 1, "it owes nothing yet");
+    first.write_all(b"beat").await.expect("written");
+    trunks.open(&[1], SessionKind::Beats).await.expect("a session");
+    assert_eq!(board.ends.lock().expect("it").len(), 2);
+    assert_eq!(timeout(LIMIT, first.read(&mut [0])).await.expect("in time").expect("the end"), 0);
+}

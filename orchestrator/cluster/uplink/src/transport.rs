@@ -1,0 +1,119 @@
+//! The way to a voter: a connection for each session, or for all of them one [`MuxConnection`].
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use podium_api::node_watch::PATIENCE;
+use podium_peer::{Peers, Protocol};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
+
+use crate::mux::{MuxConnection, SessionKind};
+
+/// A session with another machine whose key was checked, before anything was said on it.
+pub trait Session: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Session for S {}
+
+/// A session; or why there is none.
+pub type OpenResult = Result<Box<dyn Session>, String>;
+/// The same, with what the other end speaks on it.
+pub type ConnectResult = Result<(Protocol, Box<dyn Session>), String>;
+
+/// Opens sessions with voters.
+pub trait VoterTransport: Send + Sync + 'static {
+    /// With the voter that has this key.
+    fn open<'a>(&'a self, voter: &'a [u8], purpose: SessionKind) -> BoxFuture<'a, OpenResult>;
+}
+
+/// Makes connections to machines.
+pub trait Connect: Send + Sync + 'static {
+    /// To the machine that has this key.
+    fn connect<'a>(&'a self, key: &'a [u8], protocol: Protocol) -> BoxFuture<'a, ConnectResult>;
+}
+
+impl Connect for Peers {
+    fn connect<'a>(&'a self, key: &'a [u8], protocol: Protocol) -> BoxFuture<'a, ConnectResult> {
+        Box::pin(async move { self.open(key, protocol).await.map(connected) })
+    }
+}
+
+/// A connection as [`Connect`] gives it.
+#[must_use]
+pub fn connected(session: podium_peer::Session) -> (Protocol, Box<dyn Session>) {
+    (session.protocol(), Box::new(session.stream))
+}
+
+/// A connection for each session: among voters, which are few.
+pub struct DirectTransport(pub Arc<dyn Connect>);
+
+impl VoterTransport for DirectTransport {
+    fn open<'a>(&'a self, voter: &'a [u8], purpose: SessionKind) -> BoxFuture<'a, OpenResult> {
+        Box::pin(async move { Ok(self.0.connect(voter, purpose.protocol()).await?.1) })
+    }
+}
+
+/// A worker's: one connection to each voter. To one of the version before, one for each session.
+pub struct MuxTransport {
+    connect: Arc<dyn Connect>,
+    silence: Duration,
+    voters: Mutex<BTreeMap<Vec<u8>, Arc<tokio::sync::Mutex<VoterConnection>>>>,
+}
+
+/// How it is with one voter. Who holds it may dial.
+#[derive(Default)]
+struct VoterConnection {
+    trunk: Option<MuxConnection>,
+    /// When and why dialling failed last.
+    failure: Option<(Instant, String)>,
+}
+
+impl MuxTransport {
+    /// A trunk that has owed an answer for `silence` is replaced if another can be had: behind a partition TCP would wait ever longer
+    /// before it tried again. If it answers first it stays, so a voter that has only stalled need not tell everybody everything anew.
+    #[must_use]
+    pub fn new(connect: Arc<dyn Connect>, silence: Duration) -> Self {
+        Self { connect, silence, voters: Mutex::default() }
+    }
+
+    async fn lane(&self, voter: &[u8], purpose: SessionKind) -> OpenResult {
+        let (asked, line) = (Instant::now(), self.line(voter));
+        let mut line = line.lock().await;
+        line.trunk.take_if(|trunk| trunk.is_over() || trunk.owes_for() > PATIENCE);
+        let dial = || self.connect.connect(voter, Protocol::Trunk);
+        let dialled = match (&line.trunk, &line.failure) {
+            (Some(trunk), _) if trunk.owes_for() < self.silence => return trunk.open(purpose),
+            // Those who have waited for one attempt do not each make another.
+            (_, Some((at, reason))) if *at > asked => return Err(reason.clone()),
+            (Some(trunk), _) => tokio::select! {
+                () = trunk.answered() => return trunk.open(purpose),
+                dialled = dial() => dialled,
+            },
+            (None, _) => dial().await,
+        };
+        match dialled {
+            Ok((Protocol::Trunk, session)) => {
+                line.trunk.insert(MuxConnection::start(session)).open(purpose)
+            }
+            Ok((spoken, session)) if spoken == purpose.protocol() => Ok(session),
+            Ok(_) => Ok(self.connect.connect(voter, purpose.protocol()).await?.1),
+            Err(reason) => {
+                line.failure = Some((Instant::now(), reason.clone()));
+                Err(reason)
+            }
+        }
+    }
+
+    fn line(&self, voter: &[u8]) -> Arc<tokio::sync::Mutex<VoterConnection>> {
+        let mut voters = self.voters.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(voters.entry(voter.to_vec()).or_default())
+    }
+}
+
+impl VoterTransport for MuxTransport {
+    fn open<'a>(&'a self, voter: &'a [u8], purpose: SessionKind) -> BoxFuture<'a, OpenResult> {
+        Box::pin(self.lane(voter, purpose))
+    }
+}

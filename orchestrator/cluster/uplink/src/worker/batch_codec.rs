@@ -1,0 +1,68 @@
+//! A telling as news, and back.
+//!
+//! What all nodes are told is deflated once, and the same bytes go to each. Names of fields are most of an object, and the objects of
+//! a parcel are of one kind: little more travels than their keys and addresses.
+
+use std::io::{Read as _, Write as _};
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use podium_api::node_watch::{BatchPart, WatchBatch};
+use podium_store::CacheChange;
+
+use super::wire::{Change, FRAME_BYTES, WatchMessage};
+
+/// Less goes as it is.
+const PACKED_BYTES_LEAST: usize = 1024;
+/// What is not packed is ended as a frame with so many bytes: a large object still fits behind them.
+const PLAIN_BYTES: usize = FRAME_BYTES / 4;
+
+impl WatchMessage {
+    /// All of a telling, in its order.
+    pub(super) fn packed(telling: &WatchBatch) -> Vec<Self> {
+        let (mut all, mut plain, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let more = |plain: &mut Vec<Change>| {
+            (!plain.is_empty()).then(|| Self::More(std::mem::take(plain)))
+        };
+        for piece in &telling.pieces {
+            if let BatchPart::Shared(parcel) = piece
+                && piece.bytes() >= PACKED_BYTES_LEAST
+            {
+                all.extend(more(&mut plain));
+                all.push(Self::Packed(parcel.packed(pack).clone()));
+                continue;
+            }
+            for change in piece.changes().iter().map(Change::from) {
+                bytes += change.bytes();
+                plain.push(change);
+                if bytes >= PLAIN_BYTES {
+                    all.extend(more(&mut plain));
+                    bytes = 0;
+                }
+            }
+        }
+        let revision = telling.revision.0;
+        match telling.is_whole {
+            true => all.extend(more(&mut plain).into_iter().chain([Self::Whole { revision }])),
+            false => all.push(Self::Changes { revision, changes: plain }),
+        }
+        all
+    }
+}
+
+fn pack(changes: &[CacheChange]) -> Bytes {
+    let changes: Vec<Change> = changes.iter().map(Change::from).collect();
+    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
+    // Nothing fails that is written to memory; and no node takes no bytes for no changes.
+    let written = postcard::to_stdvec(&changes).map(|bytes| encoder.write_all(&bytes));
+    written.ok().and_then(|_| encoder.finish().ok()).unwrap_or_default().into()
+}
+
+/// `None` for what is no parcel.
+pub(super) fn unpack(packed: &[u8]) -> Option<Vec<Change>> {
+    let mut bytes = Vec::new();
+    DeflateDecoder::new(packed).take(FRAME_BYTES as u64).read_to_end(&mut bytes).ok()?;
+    postcard::from_bytes(&bytes).ok()
+}

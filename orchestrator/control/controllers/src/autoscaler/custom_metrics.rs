@@ -1,0 +1,125 @@
+//! Metrics that servers of others give: of each pod, of one object, or of something outside the cluster. What is asked for them, and
+//! how many replicas the answer asks for.
+
+use std::collections::BTreeMap;
+
+use podium_types::k8s::api::autoscaling::v2::{
+    CrossVersionObjectReference, HorizontalPodAutoscalerSpec as Spec, MetricIdentifier, MetricSpec,
+    MetricTarget,
+};
+use podium_types::kinds::autoscaling::metric_query::{MetricQuery, MetricSample, MetricSubject};
+use podium_types::{LabelSelector, Quantity};
+use serde_json::{Value, json};
+
+use super::replica_calculator::{UsageSum, replicas};
+use super::target::named;
+use crate::pod::Pod;
+
+/// See the module.
+pub(super) struct Metric<'a> {
+    source: Source<'a>,
+    identifier: &'a MetricIdentifier,
+    target: &'a MetricTarget,
+}
+
+enum Source<'a> {
+    Pods,
+    Object(&'a CrossVersionObjectReference),
+    External,
+}
+
+impl<'a> Metric<'a> {
+    pub(super) fn of(spec: &'a MetricSpec) -> Option<Self> {
+        let (source, identifier, target) = match (&spec.pods, &spec.object, &spec.external) {
+            (Some(it), ..) => (Source::Pods, &it.metric, &it.target),
+            (_, Some(it), _) => (Source::Object(&it.described_object), &it.metric, &it.target),
+            (.., Some(it)) => (Source::External, &it.metric, &it.target),
+            (None, None, None) => return None,
+        };
+        Some(Self { source, identifier, target })
+    }
+
+    /// What to ask for a workload with these pods.
+    pub(super) fn question(&self, pods: &LabelSelector) -> MetricQuery {
+        let about = match self.source {
+            Source::Pods => MetricSubject::Pods(pods.to_string()),
+            Source::Object(reference) => MetricSubject::Object(named(reference)),
+            Source::External => MetricSubject::External,
+        };
+        // Validation lets none pass that cannot be read.
+        let series = LabelSelector::from_object(&json!(self.identifier.selector));
+        let series = series.map(|selector| selector.to_string()).unwrap_or_default();
+        MetricQuery { metric: self.identifier.name.clone(), series, about }
+    }
+
+    /// How many replicas would bring it to its target, and what it is now.
+    pub(super) fn demand(
+        &self,
+        spec: &Spec,
+        (present, pods): (i32, &[&Pod]),
+        readings: &[MetricSample],
+    ) -> Result<(i32, Value), String> {
+        let is_average = self.target.type_ == "AverageValue";
+        let amount = if is_average { &self.target.average_value } else { &self.target.value };
+        let amount = amount.as_ref().and_then(|amount| Quantity::parse(&amount.0).ok());
+        let target = amount.ok_or("it has no target")?.milli_value() as f64;
+        if readings.is_empty() {
+            return Err("its server has no value of it".to_owned());
+        }
+        let used: f64 = readings.iter().map(|it| it.value_milli as f64).sum();
+        let (all, none) = (f64::from(present), UsageSum::default());
+        let [measured, others] = match self.source {
+            Source::Pods => of_pods(pods, readings, target)?,
+            _ if is_average => [UsageSum { pods: all, used, meant: target * all }, none],
+            // What is too much is so with those that serve: more are not asked for while the last ones still start.
+            _ if used > target => {
+                let ready = pods.iter().filter(|pod| pod.ready()).count();
+                [UsageSum { pods: ready as f64, used, meant: target }, none]
+            }
+            _ => [UsageSum { pods: all, used, meant: target }, none],
+        };
+        let (field, among) =
+            if is_average { ("averageValue", measured.pods) } else { ("value", 1.0) };
+        let current = Quantity::from_milli((measured.used / among) as i64).to_string();
+        Ok((replicas(spec, present, &measured, &others).max(0), json!({field: current})))
+    }
+
+    /// The reason of the condition that says that it is not known.
+    pub(super) fn failure(&self, why: &str) -> super::ConditionReason {
+        let reason = match self.source {
+            Source::Pods => "FailedGetPodsMetric",
+            Source::Object(_) => "FailedGetObjectMetric",
+            Source::External => "FailedGetExternalMetric",
+        };
+        (reason, format!("unable to get metric {}: {why}", self.identifier.name))
+    }
+
+    pub(super) fn status(&self, current: &Value) -> Value {
+        let mut source = json!({"metric": self.identifier, "current": current});
+        match self.source {
+            Source::Pods => json!({"type": "Pods", "pods": source}),
+            Source::External => json!({"type": "External", "external": source}),
+            Source::Object(reference) => {
+                source["describedObject"] = json!(reference);
+                json!({"type": "Object", "object": source})
+            }
+        }
+    }
+}
+
+/// Of the pods that are ready and have a value, and of the others. What is said of pods that are not the workload's is not heard.
+fn of_pods(pods: &[&Pod], readings: &[MetricSample], target: f64) -> Result<[UsageSum; 2], String> {
+    let values: BTreeMap<&str, i64> = readings.iter().map(|it| (&*it.of, it.value_milli)).collect();
+    let [mut measured, mut others] = [UsageSum::default(), UsageSum::default()];
+    for pod in pods {
+        let value = values.get(&*pod.key.name).filter(|_| pod.ready());
+        let sum = if value.is_some() { &mut measured } else { &mut others };
+        sum.pods += 1.0;
+        sum.used += value.map_or(0.0, |value| *value as f64);
+        sum.meant += target;
+    }
+    if measured.pods == 0.0 {
+        return Err("no pod is ready and has been measured".to_owned());
+    }
+    Ok([measured, others])
+}

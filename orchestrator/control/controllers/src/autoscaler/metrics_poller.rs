@@ -1,0 +1,272 @@
+//! Rounds of measurement: when, of whom, and what each autoscaler is advised.
+//!
+//! An autoscaler is advised when the nodes have answered, and its own [`MetricsRequest`] if it has one. So a server of metrics that is slow
+//! holds up only those who ask it, and they do not ask again before they have an answer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
+use podium_types::kinds::autoscaling::metric_query::{
+    MetricsRequest, MetricsResponse, ObjectRef, Scale,
+};
+use podium_types::kinds::metrics::summary::Summary;
+use podium_types::panic_containment::{Panic, contain};
+use podium_types::{Now, ObjectKey};
+
+use super::behavior::{Direction, History};
+use super::replica_calculator::TargetPods;
+use super::target::{self, Workload};
+use super::{ConditionReason, Recommendation, custom_metrics};
+use crate::cache::Cache;
+
+/// Nodes average over up to as long, so a load is answered within twice this.
+const PAUSE: Duration = Duration::from_secs(10);
+
+const COMPONENT: &str = "horizontal-pod-autoscaler";
+
+/// Each costs the leader a look at all pods of the workload, or at all rounds of a period.
+const MOST_RULES: usize = 32;
+
+/// What nodes have answered, by the name of who was asked.
+pub type Summaries = BTreeMap<Arc<str>, Summary>;
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct MetricsPoller {
+    /// Whether nodes are being asked.
+    is_asking: bool,
+    due: Duration,
+    /// By the uid of an autoscaler.
+    histories: BTreeMap<Arc<str>, History>,
+    /// The autoscalers whose inquiries are under way.
+    inquiring: BTreeSet<ObjectKey>,
+    /// What was found before the nodes have answered.
+    early: BTreeMap<ObjectKey, MetricsResponse>,
+    /// What they have answered, for as long as somebody inquires.
+    summaries: Summaries,
+    /// What autoscalers have found of their targets of custom kinds.
+    scales: BTreeMap<ObjectKey, (ObjectRef, Scale)>,
+    /// The uids of workloads that have more than one autoscaler.
+    contested: BTreeSet<Arc<str>>,
+    /// Autoscalers whose last evaluation panicked. Each round retries them.
+    pub(crate) panics: BTreeMap<ObjectKey, Panic>,
+}
+
+impl MetricsPoller {
+    /// When the next round begins, on the monotonic clock.
+    pub(crate) fn next_round(&self, world: &Cache) -> Option<Duration> {
+        let is_needed = world.all::<HorizontalPodAutoscaler>().next().is_some();
+        (is_needed && !self.is_asking).then_some(self.due)
+    }
+
+    /// The nodes to ask, and what to ask of others, if it is time to.
+    pub(crate) fn begin(
+        &mut self,
+        world: &Cache,
+        now: Now,
+    ) -> Option<(BTreeSet<Arc<str>>, Vec<MetricsRequest>)> {
+        self.next_round(world).filter(|due| *due <= now.monotonic)?;
+        (self.is_asking, self.due) = (true, now.monotonic.saturating_add(PAUSE));
+        let (mut nodes, mut inquiries) = (BTreeSet::new(), Vec::new());
+        for (key, autoscaler) in world.all::<HorizontalPodAutoscaler>() {
+            // `advise` repeats both look-ups, and reports their panic.
+            let inquiry = contain(COMPONENT, || {
+                let mut metrics = autoscaler.spec.metrics.iter().flatten();
+                if metrics.any(|it| it.resource.is_some() || it.container_resource.is_some())
+                    && let Some(workload) = self.workload(world, key, autoscaler)
+                {
+                    let ready = workload.pods(world).filter(|pod| pod.ready());
+                    nodes.extend(ready.map(|pod| Arc::clone(&pod.node)));
+                }
+                self.inquiry(world, key, autoscaler)
+            });
+            if let Ok(Some(inquiry)) = inquiry
+                && self.inquiring.insert((**key).clone())
+            {
+                inquiries.push(inquiry);
+            }
+        }
+        Some((nodes, inquiries))
+    }
+
+    /// Takes in what the nodes say. Gives advice, by their uids, to all autoscalers that wait for nothing else.
+    pub(crate) fn measured(
+        &mut self,
+        world: &Cache,
+        summaries: Summaries,
+        now: Now,
+    ) -> BTreeMap<Arc<str>, Recommendation> {
+        (self.is_asking, self.summaries) = (false, summaries);
+        self.histories.retain(|uid, _| world.by_uid(uid).is_some());
+        self.panics.retain(|key, _| world.object(key).is_some());
+        self.scales.retain(|key, _| world.object(key).is_some());
+        let all = || world.all::<HorizontalPodAutoscaler>();
+        let mut claimed = BTreeSet::new();
+        let workloads = all()
+            .filter_map(|(key, it)| contain(COMPONENT, || self.workload(world, key, it)).ok()?);
+        let uids = workloads.map(|workload| Arc::clone(&workload.object.metadata.uid));
+        self.contested = uids.filter(|uid| !claimed.insert(Arc::clone(uid))).collect();
+        let early = mem::take(&mut self.early);
+        let advice = all().filter_map(|(key, _)| self.advise(world, key, early.get(&**key), now));
+        let advice = advice.collect();
+        self.forget();
+        advice
+    }
+
+    /// Takes in what has come of an inquiry. Gives advice if that was the last thing that its autoscaler waited for.
+    pub(crate) fn found(
+        &mut self,
+        world: &Cache,
+        findings: MetricsResponse,
+        now: Now,
+    ) -> Option<(Arc<str>, Recommendation)> {
+        let key = findings.inquiry.autoscaler.clone();
+        self.inquiring.remove(&key);
+        if self.is_asking {
+            self.early.insert(key, findings);
+            return None;
+        }
+        let advice = self.advise(world, &key, Some(&findings), now);
+        self.forget();
+        advice
+    }
+
+    fn forget(&mut self) {
+        if self.inquiring.is_empty() {
+            self.summaries.clear();
+        }
+    }
+
+    /// [`MetricsPoller::evaluate`] inside a panic boundary.
+    fn advise(
+        &mut self,
+        world: &Cache,
+        key: &ObjectKey,
+        findings: Option<&MetricsResponse>,
+        now: Now,
+    ) -> Option<(Arc<str>, Recommendation)> {
+        match contain(COMPONENT, || self.evaluate(world, key, findings, now)) {
+            Ok(advice) => advice.inspect(|_| drop(self.panics.remove(key))),
+            Err(panic) => {
+                self.panics.insert(key.clone(), panic);
+                self.histories.remove(world.object(key)?.uid());
+                None
+            }
+        }
+    }
+
+    /// Nothing if what was found is not what the autoscaler would ask now: the next round does.
+    fn evaluate(
+        &mut self,
+        world: &Cache,
+        key: &ObjectKey,
+        findings: Option<&MetricsResponse>,
+        now: Now,
+    ) -> Option<(Arc<str>, Recommendation)> {
+        let (object, autoscaler) = world.whole::<HorizontalPodAutoscaler>(key)?;
+        if findings.is_some_and(|findings| self.learn(findings))
+            || findings.map(|it| &it.inquiry) != self.inquiry(world, key, autoscaler).as_ref()
+        {
+            return None;
+        }
+        let (uid, generation) = (Arc::clone(&object.metadata.uid), autoscaler.metadata.generation);
+        let workload = self.workload(world, key, autoscaler);
+        let from = workload.as_ref().map_or(0, |it| it.replicas);
+        let scale = workload.as_ref().and_then(|it| it.scale.cloned());
+        let mut advice =
+            Recommendation { generation, from, to: from, scale, ..Recommendation::default() };
+        let charge = match findings.and_then(|it| it.scale.as_ref()) {
+            Some(Err(why)) => Err(("FailedGetScale", why.clone())),
+            Some(Ok(_)) | None => self.charge(autoscaler, workload),
+        };
+        match charge {
+            Ok(workload) => {
+                let answers = findings.map_or(&[][..], |it| &it.answers);
+                let pods = workload.pods(world).collect();
+                let crew = TargetPods { pods, summaries: &self.summaries, answers, now };
+                let wanted = crew.demand(&autoscaler.spec, &mut advice);
+                let history = self.histories.entry(Arc::clone(&uid)).or_default();
+                (advice.to, advice.limit) =
+                    history.pace(&autoscaler.spec, from, wanted, now.monotonic);
+            }
+            Err(why) => {
+                self.histories.remove(&uid);
+                advice.hindrance = Some(why);
+            }
+        }
+        Some((uid, advice))
+    }
+
+    /// Notes the scale that was found. Gives whether it names other pods than those that this round has asked about.
+    fn learn(&mut self, MetricsResponse { inquiry, scale, .. }: &MetricsResponse) -> bool {
+        let before = self.scales.remove(&inquiry.autoscaler);
+        let (Some(named), Some(Ok(scale))) = (&inquiry.target, scale) else { return false };
+        self.scales.insert(inquiry.autoscaler.clone(), (named.clone(), scale.clone()));
+        before.is_none_or(|(_, before)| before.selector != scale.selector)
+    }
+
+    /// What an autoscaler has to ask beside the nodes, if anything.
+    fn inquiry(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        autoscaler: &HorizontalPodAutoscaler,
+    ) -> Option<MetricsRequest> {
+        let target = target::custom(autoscaler);
+        let metrics =
+            || autoscaler.spec.metrics.iter().flatten().filter_map(custom_metrics::Metric::of);
+        if target.is_none() && metrics().next().is_none() {
+            return None;
+        }
+        let workload = self.charge(autoscaler, self.workload(world, key, autoscaler));
+        let questions = match workload.ok().and_then(|workload| workload.selector()) {
+            Some(pods) => metrics().map(|metric| metric.question(&pods)).collect(),
+            None => Vec::new(),
+        };
+        let is_needed = target.is_some() || !questions.is_empty();
+        is_needed.then(|| MetricsRequest { autoscaler: key.clone(), target, questions })
+    }
+
+    fn workload<'a>(
+        &'a self,
+        world: &'a Cache,
+        key: &ObjectKey,
+        autoscaler: &HorizontalPodAutoscaler,
+    ) -> Option<Workload<'a>> {
+        let known = self.scales.get(key);
+        let known = known.filter(|(named, _)| target::custom(autoscaler).as_ref() == Some(named));
+        Workload::of(world, autoscaler, known.map(|(_, scale)| scale))
+    }
+
+    /// The workload, if the autoscaler is in charge of it.
+    fn charge<'a>(
+        &self,
+        autoscaler: &HorizontalPodAutoscaler,
+        workload: Option<Workload<'a>>,
+    ) -> Result<Workload<'a>, ConditionReason> {
+        let named = &autoscaler.spec.scale_target_ref;
+        let called = format!("{}/{}", named.kind, named.name);
+        let Some(workload) = workload else {
+            return Err(("FailedGetScale", format!("there is no {called} that could be scaled")));
+        };
+        if workload.replicas == 0 {
+            let why = format!("{called} has been scaled to zero, and stays so");
+            return Err(("ScalingDisabled", why));
+        }
+        if self.contested.contains(workload.object.uid()) {
+            return Err(("AmbiguousSelector", format!("{called} has another autoscaler too")));
+        }
+        if workload.selector().is_none() {
+            return Err(("InvalidSelector", format!("the scale of {called} names no pods")));
+        }
+        let (spec, ways) = (&autoscaler.spec, [Direction::Up, Direction::Down]);
+        let policies: usize = ways.map(|way| way.policies(spec).len()).iter().sum();
+        if spec.metrics.as_ref().map_or(0, Vec::len) + policies > MOST_RULES {
+            return Err(("TooManyRules", format!("more than {MOST_RULES} metrics and policies")));
+        }
+        Ok(workload)
+    }
+}

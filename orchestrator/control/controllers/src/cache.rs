@@ -1,0 +1,429 @@
+//! What is known about the cluster: every object, typed and indexed, at one revision, and the books that follow from them.
+//!
+//! A world is built by [`Cache::apply`] from the store's watch stream. The only thing in it that no object says is what the leader
+//! makes of the nodes that it hears ([`Cache::judgement`]) and of the pods that it measures, and what extenders say.
+//! Every index is exact after every call: it is changed together with the objects. All that is gone through is ordered, so iteration is the same on
+//! every node.
+//!
+//! # Books
+//!
+//! A plan that needs a number asks for it, and never walks all pods of a node or of a workload: [`Cache::nodes`] has for each node
+//! what it offers and what is taken, [`Cache::tallies`] for each likeness of pods how many serve and where they are, and
+//! [`Cache::waiting`] who is to be placed. Each event moves them by what it changes.
+//!
+//! # Revision
+//!
+//! A transaction may write several objects at one revision. [`Cache::revision`] is the last revision of which *all* events
+//! have been applied; whoever feeds the world says so by [`Cache::complete`]. Plans are made between such marks only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::panic_containment::Panic;
+use podium_types::{GroupResource, ObjectKey};
+
+use crate::autoscaler::Recommendation;
+use crate::node_health::NodeAssessment;
+use crate::object::{Object, Typed};
+use crate::pod::{Pod, PodClass, Spec};
+use crate::scheduler::extenders::ExtenderPods;
+use crate::selector::Labels;
+use crate::storage::IndexKey;
+
+mod index;
+mod interning;
+mod nodes;
+mod objects;
+mod pending_pods;
+mod pod_counts;
+#[cfg(test)]
+mod tests;
+mod topology_domains;
+mod undecodable;
+
+pub(crate) use index::SERVICE_NAME;
+pub(crate) use interning::Interner;
+pub use nodes::{HOSTNAME, NodeId, NodeInfo, Nodes, ZONE};
+pub use pending_pods::{PodQueue, QueuedPod};
+pub use pod_counts::PodCounts;
+pub use topology_domains::{Domain, Domains};
+
+use index::Index;
+use objects::Objects;
+
+/// A write to one object, as the store's watch reports it.
+#[derive(Debug, Clone)]
+pub struct ObjectEvent {
+    /// The revision of the transaction.
+    pub revision: u64,
+    /// The object.
+    pub key: ObjectKey,
+    /// Its stored form; `None` if it was deleted.
+    stored: Option<Bytes>,
+}
+
+impl ObjectEvent {
+    /// The object was created or changed; `json` is the stored form.
+    #[must_use]
+    pub fn put(key: ObjectKey, revision: u64, json: &[u8]) -> Self {
+        Self::shared(key, revision, Bytes::copy_from_slice(json))
+    }
+
+    /// The same with the store's own bytes, so that what is kept of them takes no more memory.
+    #[must_use]
+    pub fn shared(key: ObjectKey, revision: u64, json: Bytes) -> Self {
+        Self { revision, key, stored: Some(json) }
+    }
+
+    /// The object is gone.
+    #[must_use]
+    pub fn delete(key: ObjectKey, revision: u64) -> Self {
+        Self { revision, key, stored: None }
+    }
+}
+
+/// What applying an event changed.
+#[derive(Debug, Clone)]
+pub struct Change {
+    /// The object.
+    pub key: Arc<ObjectKey>,
+    /// The revision of the event.
+    pub revision: u64,
+    /// The object before; `None` if it was not known.
+    pub before: Option<Object>,
+    /// The object after; `None` if it is gone.
+    pub after: Option<Object>,
+}
+
+impl Change {
+    /// The change that creates an object.
+    pub(crate) fn added(object: Object) -> Self {
+        Self {
+            key: Arc::clone(&object.key),
+            revision: object.revision,
+            before: None,
+            after: Some(object),
+        }
+    }
+
+    /// The object before, if it was of this kind.
+    #[must_use]
+    pub fn before<T: Typed>(&self) -> Option<&Arc<T>> {
+        self.before.as_ref().and_then(|object| T::of(&object.view))
+    }
+
+    /// The object after, if it is of this kind.
+    #[must_use]
+    pub fn after<T: Typed>(&self) -> Option<&Arc<T>> {
+        self.after.as_ref().and_then(|object| T::of(&object.view))
+    }
+
+    /// Before and after, whichever exist.
+    pub fn sides(&self) -> impl Iterator<Item = &Object> {
+        self.before.iter().chain(&self.after)
+    }
+
+    /// Whether a workload has another pod than before, or may count it otherwise.
+    #[must_use]
+    pub fn counts(&self) -> bool {
+        match (self.before::<Pod>(), self.after::<Pod>()) {
+            (Some(before), Some(after)) => !after.counts_as(before),
+            (before, after) => before.is_some() || after.is_some(),
+        }
+    }
+
+    /// Before and after, whichever exist and are of this kind.
+    pub fn sides_of<T: Typed + 'static>(&self) -> impl Iterator<Item = &Arc<T>> {
+        self.sides().filter_map(|object| T::of(&object.view))
+    }
+}
+
+/// All objects at one revision. Cloning it is as dear as its maps are large; tests do, the driver does not.
+#[derive(Debug, Clone, Default)]
+pub struct Cache {
+    revision: u64,
+    objects: Objects,
+    shared: Interner,
+    index: Index,
+    judgements: BTreeMap<String, NodeAssessment>,
+    /// Objects of which only the metadata is cached, because the rest caused a panic.
+    pub(crate) opaque: BTreeMap<ObjectKey, Panic>,
+    /// Pending pods whose scheduling panicked. [`Cache::waiting`] omits their lines.
+    pub(crate) quarantined_pods: Vec<Arc<Pod>>,
+    /// How far pods are with the scheduler's extenders.
+    pub(crate) cases: ExtenderPods,
+    /// What the last measurement says to each autoscaler, by its uid.
+    pub(crate) advice: BTreeMap<Arc<str>, Recommendation>,
+}
+
+impl Cache {
+    /// An empty world, before the first event.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// The last revision of which all events are in.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Says that all events up to and including this revision have been applied. Never goes back.
+    pub fn complete(&mut self, revision: u64) {
+        self.revision = self.revision.max(revision);
+    }
+
+    /// Takes in one event. Events come in order of revision; one that is not newer than what is known of its object is
+    /// ignored (a snapshot and the watch that follows it may overlap), and gives `None`.
+    pub fn apply(&mut self, event: &ObjectEvent) -> Option<Change> {
+        let before = self.objects.get(&event.key).cloned();
+        if before.as_ref().is_some_and(|before| before.revision >= event.revision) {
+            return None;
+        }
+        if before.is_none() && event.stored.is_none() {
+            return None;
+        }
+        let key = match &before {
+            Some(before) => Arc::clone(&before.key),
+            None => Arc::new(event.key.clone()),
+        };
+        let revision = event.revision;
+        let after = self.replace(&key, before.as_ref(), event);
+        self.complete(revision.saturating_sub(1));
+        Some(Change { key, revision, before, after })
+    }
+
+    /// An object of any kind.
+    #[must_use]
+    pub fn object(&self, key: &ObjectKey) -> Option<&Object> {
+        self.objects.get(key)
+    }
+
+    /// An object of a kind that controllers look into.
+    #[must_use]
+    pub fn get<T: Typed>(&self, key: &ObjectKey) -> Option<&Arc<T>> {
+        if key.resource == T::RESOURCE { self.typed(self.objects.get(key)?) } else { None }
+    }
+
+    /// The same, with its metadata.
+    #[must_use]
+    pub fn whole<T: Typed>(&self, key: &ObjectKey) -> Option<(&Object, &Arc<T>)> {
+        let object = self.object(key)?;
+        Some((object, self.typed(object)?))
+    }
+
+    /// The object of that kind, namespace (empty: cluster scope) and name.
+    #[must_use]
+    pub fn named<T: Typed>(&self, namespace: &str, name: &str) -> Option<&Arc<T>> {
+        self.get(&ObjectKey::new(T::RESOURCE, namespace, name))
+    }
+
+    /// Every object, in key order.
+    pub fn objects(&self) -> impl Iterator<Item = &Object> {
+        self.objects.all()
+    }
+
+    /// All objects of a kind, by namespace and name.
+    pub fn all<T: Typed + 'static>(&self) -> impl Iterator<Item = (&Arc<ObjectKey>, &Arc<T>)> {
+        let objects = self.objects.of(&T::RESOURCE);
+        objects.filter_map(|object| Some((&object.key, T::of(&object.view)?)))
+    }
+
+    /// All objects of any resource, by namespace and name.
+    pub fn of<'a>(
+        &'a self,
+        resource: &GroupResource,
+    ) -> impl Iterator<Item = &'a Object> + use<'a> {
+        self.objects.of(resource)
+    }
+
+    /// Objects of one kind in a namespace, by name.
+    pub fn in_namespace<'a, T: Typed + 'static>(
+        &'a self,
+        namespace: &str,
+    ) -> impl Iterator<Item = &'a Object> + use<'a, T> {
+        self.objects.of_in(&T::RESOURCE, namespace)
+    }
+
+    /// The same of any resource.
+    pub(crate) fn of_in<'a>(
+        &'a self,
+        resource: &GroupResource,
+        namespace: &str,
+    ) -> impl Iterator<Item = &'a Object> + use<'a> {
+        self.objects.of_in(resource, namespace)
+    }
+
+    /// The object with a uid.
+    #[must_use]
+    pub fn by_uid(&self, uid: &str) -> Option<&Object> {
+        self.objects.get(self.index.by_uid.get(uid)?)
+    }
+
+    /// Objects of any kind that name this uid as an owner.
+    pub fn dependents(&self, uid: &str) -> impl Iterator<Item = &Object> {
+        self.keyed(self.index.dependents.get(uid))
+    }
+
+    /// How many they are.
+    pub(crate) fn dependents_count(&self, uid: &str) -> usize {
+        self.index.dependents.get(uid).map_or(0, BTreeSet::len)
+    }
+
+    /// Objects of one kind that name this uid as an owner.
+    pub fn dependents_of<T: Typed + 'static>(
+        &self,
+        uid: &str,
+    ) -> impl Iterator<Item = (&Arc<ObjectKey>, &Arc<T>)> {
+        self.dependents(uid).filter_map(|object| Some((&object.key, self.typed(object)?)))
+    }
+
+    /// ReplicaSets or ControllerRevisions of a namespace that no controller manages. Such pods are in [`Cache::tallies_of`] no controller.
+    pub fn unowned<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
+        self.keyed(self.index.unowned.get(&(T::RESOURCE, namespace.to_owned())))
+    }
+
+    /// Workloads of a kind in a namespace that want to roll when a ConfigMap or a Secret changes.
+    pub(crate) fn rolling<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
+        self.keyed(self.index.rolling.get(&(T::RESOURCE, namespace.to_owned())))
+    }
+
+    /// Services, workloads or PodDisruptionBudgets of a namespace that may select these labels: all that do, and some that do not.
+    pub fn selecting<'a, T: Typed + 'static>(
+        &'a self,
+        namespace: &str,
+        labels: &Labels,
+    ) -> impl Iterator<Item = (&'a Arc<ObjectKey>, &'a Arc<T>)> + use<'a, T> {
+        let place = (T::RESOURCE, namespace.to_owned());
+        let pairs = labels.iter().map(|(key, value)| Some((key.clone(), value.clone())));
+        let places: Vec<_> = pairs.chain([None]).map(|pair| (place.clone(), pair)).collect();
+        let keys = places.into_iter().filter_map(|place| self.index.selecting.get(&place));
+        let objects = keys.flatten().filter_map(|key| self.objects.get(key));
+        objects.filter_map(|object| Some((&object.key, T::of(&object.view)?)))
+    }
+
+    /// Everything in a namespace, of any resource.
+    pub fn content<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a Object> {
+        self.objects.within(namespace)
+    }
+
+    /// The books of all nodes.
+    #[must_use]
+    pub fn nodes(&self) -> &Nodes {
+        &self.index.nodes
+    }
+
+    /// The Node of this name.
+    #[must_use]
+    pub fn node(&self, name: &str) -> Option<&Arc<Node>> {
+        self.require_cached(|key| key.resource == Node::RESOURCE && key.name == name);
+        self.index.nodes.named(name)?.node.as_ref()
+    }
+
+    /// Pods bound to a node, whatever their phase.
+    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &Arc<Pod>> {
+        self.index.nodes.named(node).into_iter().flat_map(NodeInfo::pods)
+    }
+
+    /// How many pods of a namespace there are of each likeness.
+    pub fn tallies<'a>(
+        &'a self,
+        namespace: &str,
+    ) -> impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a> {
+        self.index.tallies.from(&PodClass::first(namespace, ""))
+    }
+
+    /// The same for those that may have all of these labels: all that do, and some that do not. It costs what it gives.
+    pub fn tallies_with<'a>(
+        &'a self,
+        namespace: &str,
+        labels: Option<&Labels>,
+    ) -> impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a> {
+        let marked = labels.and_then(|labels| self.index.tallies.marked(namespace, labels));
+        let all = marked.is_none().then(|| self.tallies(namespace));
+        marked.into_iter().flatten().chain(all.into_iter().flatten())
+    }
+
+    /// The same for the pods that the object with this uid manages; for those that nobody does if it is empty.
+    pub fn tallies_of<'a>(
+        &'a self,
+        namespace: &str,
+        controller: &str,
+    ) -> impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a> {
+        let first = PodClass::first(namespace, controller);
+        let controller = Arc::clone(&first.controller);
+        let from = self.index.tallies.from(&first);
+        from.take_while(move |(likeness, _)| likeness.controller == controller)
+    }
+
+    /// Pods that are on no node, in lines of those that are alike.
+    pub fn waiting(&self) -> impl Iterator<Item = (&Arc<PodClass>, &Arc<Spec>, &PodQueue)> {
+        self.index.waiting.lines().filter(|(likeness, spec, _)| {
+            !self
+                .quarantined_pods
+                .iter()
+                .any(|pod| pod.likeness == **likeness && pod.spec == **spec)
+        })
+    }
+
+    /// How many they are: each count with the name of their scheduler, and whether they may be tried (0), have gates (1) or fit nowhere (2).
+    pub(crate) fn waiting_counts(&self) -> impl Iterator<Item = (&str, usize, usize)> {
+        self.index.waiting.counts.iter().map(|((name, queue), pods)| (name.as_str(), *queue, *pods))
+    }
+
+    /// When the oldest pod was made that waits for nothing but its turn with the scheduler.
+    pub(crate) fn oldest_untried(&self) -> Option<Timestamp> {
+        self.index.waiting.untried.keys().next().copied()
+    }
+
+    /// Pods that have finished (`Succeeded`, `Failed`), oldest first.
+    pub fn finished_pods(&self) -> impl ExactSizeIterator<Item = &Arc<ObjectKey>> {
+        self.index.finished_pods.iter().map(|(_, key)| key)
+    }
+
+    /// Events, those first that have not occurred for the longest time.
+    pub fn events(&self) -> impl DoubleEndedIterator<Item = &Arc<ObjectKey>> {
+        self.index.events.iter().map(|(_, key)| key)
+    }
+
+    /// EndpointSlices that carry a service's name.
+    pub fn slices_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = &Object> {
+        self.keyed(self.index.slices_by_service.get(&(namespace.to_owned(), service.to_owned())))
+    }
+
+    /// Objects of one kind that have a link of storage.
+    pub(crate) fn linked<'a, T: Typed + 'static>(
+        &'a self,
+        link: &IndexKey,
+    ) -> impl Iterator<Item = &'a T> + use<'a, T> {
+        // An opaque object has no links, so it may be among those that are asked for.
+        self.require_cached(|key| key.resource == T::RESOURCE && key.resource != Pod::RESOURCE);
+        let objects = self.keyed(self.index.linked.get(link));
+        objects.filter_map(|object| T::of(&object.view)).map(|it| &**it)
+    }
+
+    /// What the leader makes of a node; `None` where nobody judges.
+    #[must_use]
+    pub fn judgement(&self, node: &str) -> Option<&NodeAssessment> {
+        self.judgements.get(node)
+    }
+
+    /// Notes what the leader makes of a node.
+    pub fn judge(&mut self, node: &str, judgement: Option<NodeAssessment>) {
+        match judgement {
+            Some(judgement) => self.judgements.insert(node.to_owned(), judgement),
+            None => self.judgements.remove(node),
+        };
+    }
+
+    fn keyed<'a>(
+        &'a self,
+        keys: Option<&'a BTreeSet<Arc<ObjectKey>>>,
+    ) -> impl Iterator<Item = &'a Object> {
+        keys.into_iter().flatten().filter_map(|key| self.objects.get(key))
+    }
+}

@@ -1,0 +1,236 @@
+//! The world's indexes: each maps something a controller asks by to the objects that have it, or to the sum of them.
+//!
+//! Invariant: they are a function of the objects there are, whatever happened before; nothing empty stays behind.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use podium_types::{GroupResource, ObjectKey};
+
+use super::nodes::Nodes;
+use super::pending_pods::PendingPods;
+use super::pod_counts::PodCountIndex;
+use crate::object::{Object, TypedView};
+use crate::pod::Pod;
+use crate::reloader;
+use crate::selector::Labels;
+use crate::storage::{IndexKey, links};
+
+/// The label by which an EndpointSlice names its service.
+pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
+
+type Keys = BTreeSet<Arc<ObjectKey>>;
+
+/// A resource in a namespace.
+type NamespacedResource = (GroupResource, String);
+
+/// A label and its value.
+type LabelPair = (String, String);
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Index {
+    /// Never gone through, so it needs no order; among a million random texts that would cost twenty misses of the cache.
+    pub(super) by_uid: HashMap<Arc<str>, Arc<ObjectKey>>,
+    pub(super) dependents: BTreeMap<Arc<str>, Keys>,
+    /// ReplicaSets and ControllerRevisions without a controller. (Pods without one have tallies.)
+    pub(super) unowned: BTreeMap<NamespacedResource, Keys>,
+    /// Objects that select others by labels: each under one pair that it asks for, or under none if it asks in other ways only.
+    pub(super) selecting: BTreeMap<(NamespacedResource, Option<LabelPair>), Keys>,
+    pub(super) slices_by_service: BTreeMap<(String, String), Keys>,
+    /// Workloads that want to roll when what they use changes.
+    pub(super) rolling: BTreeMap<NamespacedResource, Keys>,
+    pub(super) linked: BTreeMap<IndexKey, Keys>,
+    /// By when they last occurred.
+    pub(super) events: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
+    /// By when they were created.
+    pub(super) finished_pods: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
+    pub(super) nodes: Nodes,
+    pub(super) tallies: PodCountIndex,
+    pub(super) waiting: PendingPods,
+}
+
+impl Index {
+    /// An object has come (`None` before), has changed, or is gone (`None` after).
+    pub(super) fn replace(&mut self, before: Option<&Object>, after: Option<&Object>) {
+        let identity = |object: &Object| {
+            let (metadata, kind) = (&object.metadata, std::mem::discriminant(&object.view));
+            (Arc::clone(&metadata.uid), Arc::clone(&metadata.owners), kind)
+        };
+        // Most changes are of a status, and leave alone what an object is found by.
+        if before.map(identity) != after.map(identity) {
+            before.into_iter().for_each(|object| self.forget(object));
+            after.into_iter().for_each(|object| self.introduce(object));
+        }
+        match (before.map(|object| &object.view), after.map(|object| &object.view)) {
+            (_, Some(TypedView::Node(node))) => {
+                let name = after.map(|object| object.key.name.as_str()).unwrap_or_default();
+                self.nodes.set(name, Some(node));
+            }
+            (Some(TypedView::Node(_)), _) => {
+                let name = before.map(|object| object.key.name.as_str()).unwrap_or_default();
+                self.nodes.set(name, None);
+            }
+            _ => {}
+        }
+        before.into_iter().for_each(|object| self.remove(object));
+        after.into_iter().for_each(|object| self.insert(object));
+        if let Some(TypedView::Pod(pod)) = before.map(|object| &object.view) {
+            self.tallies.tidy(&pod.likeness);
+        }
+        self.relink(before, after);
+    }
+
+    fn relink(&mut self, before: Option<&Object>, after: Option<&Object>) {
+        let [old, new] = [before, after].map(|object| object.map(links).unwrap_or_default());
+        let Some(Object { key, .. }) = after.or(before).filter(|_| old != new) else { return };
+        for link in &old {
+            take(&mut self.linked, link, key);
+        }
+        for link in new {
+            self.linked.entry(link).or_default().insert(Arc::clone(key));
+        }
+    }
+
+    fn introduce(&mut self, object: &Object) {
+        let key = &object.key;
+        if !object.uid().is_empty() {
+            self.by_uid.insert(Arc::clone(&object.metadata.uid), Arc::clone(key));
+        }
+        for owner in object.metadata.owners.iter() {
+            self.dependents.entry(Arc::clone(&owner.uid)).or_default().insert(Arc::clone(key));
+        }
+        if let Some(place) = unowned_place(object) {
+            self.unowned.entry(place).or_default().insert(Arc::clone(key));
+        }
+    }
+
+    fn forget(&mut self, object: &Object) {
+        let key = &object.key;
+        if self.by_uid.get(object.uid()) == Some(key) {
+            self.by_uid.remove(object.uid());
+        }
+        for owner in object.metadata.owners.iter() {
+            take(&mut self.dependents, &owner.uid, key);
+        }
+        if let Some(place) = unowned_place(object) {
+            take(&mut self.unowned, &place, key);
+        }
+    }
+
+    /// What follows from the contents.
+    fn insert(&mut self, object: &Object) {
+        let key = &object.key;
+        match &object.view {
+            TypedView::Pod(pod) => self.insert_pod(pod),
+            TypedView::Event(event) => drop(self.events.insert((event.last, Arc::clone(key)))),
+            TypedView::EndpointSlice(_) => {
+                if let Some(place) = slice_place(object) {
+                    self.slices_by_service.entry(place).or_default().insert(Arc::clone(key));
+                }
+            }
+            _ => {
+                if let Some(place) = rolling_place(object) {
+                    self.rolling.entry(place).or_default().insert(Arc::clone(key));
+                }
+                if let Some(place) = selecting_place(object) {
+                    self.selecting.entry(place).or_default().insert(Arc::clone(key));
+                }
+            }
+        }
+    }
+
+    fn remove(&mut self, object: &Object) {
+        let key = &object.key;
+        match &object.view {
+            TypedView::Pod(pod) => self.remove_pod(pod),
+            TypedView::Event(event) => drop(self.events.remove(&(event.last, Arc::clone(key)))),
+            TypedView::EndpointSlice(_) => {
+                if let Some(place) = slice_place(object) {
+                    take(&mut self.slices_by_service, &place, key);
+                }
+            }
+            _ => {
+                if let Some(place) = rolling_place(object) {
+                    take(&mut self.rolling, &place, key);
+                }
+                if let Some(place) = selecting_place(object) {
+                    take(&mut self.selecting, &place, key);
+                }
+            }
+        }
+    }
+
+    fn insert_pod(&mut self, pod: &Arc<Pod>) {
+        let node = self.nodes.enter(pod);
+        self.tallies.insert(pod, node);
+        self.waiting.insert(pod);
+        if pod.finished() {
+            self.finished_pods.insert((pod.metadata.created, Arc::clone(&pod.key)));
+        }
+    }
+
+    fn remove_pod(&mut self, pod: &Pod) {
+        self.tallies.remove(pod, self.nodes.id(&pod.node));
+        self.nodes.leave(pod);
+        self.waiting.remove(pod);
+        if pod.finished() {
+            self.finished_pods.remove(&(pod.metadata.created, Arc::clone(&pod.key)));
+        }
+    }
+}
+
+fn unowned_place(object: &Object) -> Option<NamespacedResource> {
+    let adoptable =
+        matches!(object.view, TypedView::ReplicaSet(_) | TypedView::ControllerRevision(_));
+    (adoptable && object.metadata.controller().is_none())
+        .then(|| (object.key.resource.clone(), object.key.namespace.clone()))
+}
+
+fn rolling_place(object: &Object) -> Option<NamespacedResource> {
+    reloader::asking(object).map(|_| (object.key.resource.clone(), object.key.namespace.clone()))
+}
+
+fn slice_place(object: &Object) -> Option<(String, String)> {
+    let service = object.metadata.labels.get(SERVICE_NAME)?;
+    Some((object.key.namespace.clone(), service.clone()))
+}
+
+/// `None` for an object that selects nothing.
+fn selecting_place(object: &Object) -> Option<(NamespacedResource, Option<LabelPair>)> {
+    let of = |selector: &LabelSelector| {
+        let asks = !crate::selector::is_empty(selector);
+        asks.then(|| selector.match_labels.as_ref().and_then(first_pair))
+    };
+    let pair = match &object.view {
+        TypedView::Service(service) => {
+            let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+            Some(selector.and_then(first_pair)?)
+        }
+        TypedView::PodDisruptionBudget(budget) => {
+            // An empty selector is every pod's budget.
+            let selector = budget.spec.as_ref()?.selector.as_ref()?;
+            selector.match_labels.as_ref().and_then(first_pair)
+        }
+        workload => of(workload.selector()?)?,
+    };
+    Some(((object.key.resource.clone(), object.key.namespace.clone()), pair))
+}
+
+fn first_pair(labels: &Labels) -> Option<LabelPair> {
+    labels.first_key_value().map(|(key, value)| (key.clone(), value.clone()))
+}
+
+fn take<K: Ord + std::borrow::Borrow<Q>, Q: Ord + ?Sized>(
+    map: &mut BTreeMap<K, Keys>,
+    at: &Q,
+    key: &Arc<ObjectKey>,
+) {
+    if let Some(keys) = map.get_mut(at) {
+        keys.remove(key);
+        if keys.is_empty() {
+            map.remove(at);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Pods that are on no node yet, in lines: those of one likeness and one spec stand behind one another, the oldest first.
+//!
+//! What the scheduler finds out for the first of a line holds for all of it.
+
+use std::collections::{BTreeMap, btree_map};
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use podium_types::ObjectKey;
+
+use super::pod_counts::count_out;
+use crate::pod::{Pod, PodClass, Spec, Unschedulable};
+
+/// The pods of a line, each with its place in it: when it was made, and its key.
+pub type QueuedPod<'a> = btree_map::Iter<'a, (Timestamp, Arc<ObjectKey>), Arc<Pod>>;
+
+/// One line.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct PodQueue {
+    pods: BTreeMap<(Timestamp, Arc<ObjectKey>), Arc<Pod>>,
+    /// What its pods have been told, and how many of them.
+    told: BTreeMap<Option<Arc<Unschedulable>>, usize>,
+}
+
+impl PodQueue {
+    /// Its pods.
+    pub fn pods(&self) -> QueuedPod<'_> {
+        self.pods.iter()
+    }
+
+    /// How many they are.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.pods.len()
+    }
+
+    /// Whether there are none; no line that the world has is empty.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.pods.is_empty()
+    }
+
+    /// Whether all of them have been told this, and nothing else, last.
+    #[must_use]
+    pub fn knows(&self, refusal: &Unschedulable) -> bool {
+        let mut told = self.told.keys();
+        told.next().is_some_and(|told| told.as_deref() == Some(refusal)) && told.next().is_none()
+    }
+}
+
+/// All lines.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct PendingPods {
+    lines: BTreeMap<(Arc<PodClass>, Arc<Spec>), PodQueue>,
+    /// How many pods wait, by the name of their scheduler and by [`queue`].
+    pub(super) counts: BTreeMap<(String, usize), usize>,
+    /// How many were made when, of those that wait for nothing but their turn with the cluster's own scheduler.
+    pub(super) untried: BTreeMap<Timestamp, usize>,
+}
+
+impl PendingPods {
+    pub(super) fn insert(&mut self, pod: &Arc<Pod>) {
+        if !waits(pod) {
+            return;
+        }
+        let line =
+            self.lines.entry((Arc::clone(&pod.likeness), Arc::clone(&pod.spec))).or_default();
+        line.pods.insert((pod.metadata.created, Arc::clone(&pod.key)), Arc::clone(pod));
+        *line.told.entry(pod.refusal.clone()).or_default() += 1;
+        *self.counts.entry(queue(pod)).or_default() += 1;
+        if is_untried(pod) {
+            *self.untried.entry(pod.metadata.created).or_default() += 1;
+        }
+    }
+
+    pub(super) fn remove(&mut self, pod: &Pod) {
+        if !waits(pod) {
+            return;
+        }
+        let place = (Arc::clone(&pod.likeness), Arc::clone(&pod.spec));
+        let Some(line) = self.lines.get_mut(&place) else { return };
+        line.pods.remove(&(pod.metadata.created, Arc::clone(&pod.key)));
+        count_out(&mut line.told, &pod.refusal);
+        count_out(&mut self.counts, &queue(pod));
+        if is_untried(pod) {
+            count_out(&mut self.untried, &pod.metadata.created);
+        }
+        if line.is_empty() {
+            self.lines.remove(&place);
+        }
+    }
+
+    pub(super) fn lines(&self) -> impl Iterator<Item = (&Arc<PodClass>, &Arc<Spec>, &PodQueue)> {
+        self.lines.iter().map(|((likeness, spec), line)| (likeness, spec, line))
+    }
+}
+
+fn waits(pod: &Pod) -> bool {
+    pod.active() && !pod.bound()
+}
+
+/// Its scheduler, and whether it may be tried (0), has gates (1), or fits nowhere (2).
+fn queue(pod: &Pod) -> (String, usize) {
+    let fits_nowhere = pod.refusal.as_ref().is_some_and(|it| it.reason == "Unschedulable");
+    (pod.spec.scheduler.clone(), if pod.spec.gated { 1 } else { 2 * usize::from(fits_nowhere) })
+}
+
+fn is_untried(pod: &Pod) -> bool {
+    pod.refusal.is_none() && pod.spec.scheduler.is_empty() && pod.spec.claims.is_empty()
+}

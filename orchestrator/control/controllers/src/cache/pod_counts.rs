@@ -1,0 +1,189 @@
+//! How many pods there are of one likeness, by what they are good for, and where they are.
+//!
+//! A workload with 30,000 pods is asked for numbers at each change of one of them; here they are kept, not counted. Invariant: removing
+//! a pod that was inserted leaves a tally as it was.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use podium_types::Now;
+
+use super::nodes::NodeId;
+use crate::pod::{DeletionRank, Pod, PodClass, elapsed};
+use crate::selector::Labels;
+
+/// See the module. Finished pods count nowhere, terminating ones only as such.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct PodCounts {
+    /// Neither finished nor terminating.
+    pub active: usize,
+    /// Of the active ones, ready.
+    pub ready: usize,
+    /// Terminating, but not finished.
+    pub terminating: usize,
+    /// A number that is another whenever a pod has come or gone.
+    pub fingerprint: u64,
+    /// All of them, finished ones too.
+    pods: BTreeMap<DeletionRank, Arc<Pod>>,
+    /// How many active ones are ready since when.
+    ready_since: BTreeMap<Timestamp, usize>,
+    /// How many active ones are on each node.
+    nodes: BTreeMap<NodeId, usize>,
+}
+
+impl PodCounts {
+    /// All pods, whatever their phase, those that go first when there are too many at the front.
+    pub fn pods(&self) -> impl Iterator<Item = &Arc<Pod>> {
+        self.pods.values()
+    }
+
+    /// The same with their ranks.
+    pub(crate) fn ranked(&self) -> impl Iterator<Item = (&DeletionRank, &Arc<Pod>)> {
+        self.pods.iter()
+    }
+
+    /// How many active pods are on which node.
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, usize)> {
+        self.nodes.iter().map(|(node, count)| (*node, *count))
+    }
+
+    /// How many pods have been ready for so long, and when the next one will have been if it stays ready.
+    #[must_use]
+    pub fn available(&self, min_ready: Duration, now: Now) -> (usize, Option<Duration>) {
+        let long_ago = SignedDuration::try_from(min_ready).ok();
+        let long_ago = long_ago.and_then(|span| now.wall.checked_sub(span).ok());
+        let long_ago = long_ago.unwrap_or(Timestamp::MIN);
+        if min_ready.is_zero() {
+            return (self.ready, None);
+        }
+        let mut lately = self.ready_since.range((Excluded(long_ago), Unbounded)).peekable();
+        let next = lately.peek().map(|(since, _)| min_ready.saturating_sub(elapsed(**since, now)));
+        (self.ready - lately.map(|(_, count)| count).sum::<usize>(), next)
+    }
+
+    /// Counts a pod in.
+    pub(crate) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
+        self.fingerprint = self.fingerprint.wrapping_add(hash(&pod.metadata.uid));
+        self.pods.insert(DeletionRank::of(pod, node), Arc::clone(pod));
+        if pod.active() {
+            self.active += 1;
+            if let Some(since) = pod.ready_since {
+                self.ready += 1;
+                *self.ready_since.entry(since).or_default() += 1;
+            }
+            if let Some(node) = node {
+                *self.nodes.entry(node).or_default() += 1;
+            }
+        } else if !pod.finished() {
+            self.terminating += 1;
+        }
+    }
+
+    fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
+        self.fingerprint = self.fingerprint.wrapping_sub(hash(&pod.metadata.uid));
+        self.pods.remove(&DeletionRank::of(pod, node));
+        if pod.active() {
+            self.active -= 1;
+            if let Some(since) = pod.ready_since {
+                self.ready -= 1;
+                count_out(&mut self.ready_since, &since);
+            }
+            if let Some(node) = node {
+                count_out(&mut self.nodes, &node);
+            }
+        } else if !pod.finished() {
+            self.terminating -= 1;
+        }
+    }
+}
+
+/// FNV-1a: the same on every machine, and nobody gains by two that collide.
+fn hash(text: &str) -> u64 {
+    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+pub(super) fn count_out<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+    if let Some(count) = counts.get_mut(key) {
+        *count -= 1;
+        if *count == 0 {
+            counts.remove(key);
+        }
+    }
+}
+
+/// A namespace, and a label with its value.
+type LabelKey = (Arc<str>, String, String);
+
+/// The tallies of all pods.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PodCountIndex {
+    all: BTreeMap<Arc<PodClass>, PodCounts>,
+    /// Which of them have a label.
+    marked: BTreeMap<LabelKey, BTreeSet<Arc<PodClass>>>,
+}
+
+impl PodCountIndex {
+    pub(super) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
+        let likeness = &pod.likeness;
+        let tally = self.all.entry(Arc::clone(likeness)).or_insert_with(|| {
+            for mark in marks(&likeness.namespace, &likeness.labels) {
+                self.marked.entry(mark).or_default().insert(Arc::clone(likeness));
+            }
+            PodCounts::default()
+        });
+        tally.insert(pod, node);
+    }
+
+    /// Counts a pod out. Its tally stays even if it is empty, until [`PodCountIndex::tidy`]: most pods that go out come in again at once.
+    pub(super) fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
+        if let Some(tally) = self.all.get_mut(&pod.likeness) {
+            tally.remove(pod, node);
+        }
+    }
+
+    /// Forgets a likeness if no pod has it.
+    pub(super) fn tidy(&mut self, likeness: &PodClass) {
+        if self.all.get(likeness).is_none_or(|tally| !tally.pods.is_empty()) {
+            return;
+        }
+        self.all.remove(likeness);
+        for mark in marks(&likeness.namespace, &likeness.labels) {
+            let Entry::Occupied(mut marked) = self.marked.entry(mark) else { continue };
+            marked.get_mut().remove(likeness);
+            if marked.get().is_empty() {
+                marked.remove();
+            }
+        }
+    }
+
+    /// Those of a namespace that have the rarest of these labels; `None` if there is none to ask by.
+    pub(super) fn marked<'a>(
+        &'a self,
+        namespace: &str,
+        labels: &Labels,
+    ) -> Option<impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a>> {
+        let namespace = namespace.into();
+        let sets = marks(&namespace, labels).map(|mark| self.marked.get(&mark));
+        let rarest = sets.min_by_key(|set| set.map_or(0, BTreeSet::len))?;
+        Some(rarest.into_iter().flatten().filter_map(|likeness| self.all.get_key_value(likeness)))
+    }
+
+    /// Those of a namespace, from this likeness on.
+    pub(super) fn from<'a>(
+        &'a self,
+        first: &PodClass,
+    ) -> impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a> {
+        let namespace = Arc::clone(&first.namespace);
+        let from = self.all.range::<PodClass, _>((Included(first), Unbounded));
+        from.take_while(move |(likeness, _)| likeness.namespace == namespace)
+    }
+}
+
+fn marks(namespace: &Arc<str>, labels: &Labels) -> impl Iterator<Item = LabelKey> {
+    labels.iter().map(|(key, value)| (Arc::clone(namespace), key.clone(), value.clone()))
+}

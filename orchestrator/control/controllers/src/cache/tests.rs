@@ -1,0 +1,216 @@
+//! Books after any story are those of a world that was only told its end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_types::kind::resources;
+use podium_types::{Now, ObjectKey, canonical};
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::{Cache, ObjectEvent};
+use crate::pod::Pod;
+
+const NODES: [&str; 4] = ["n0", "n1", "n2", "n3"];
+const NAMESPACES: [&str; 2] = ["a", "b"];
+
+/// Draws small numbers from one large one, so that a case shrinks to few traits.
+struct Generator(u64);
+
+impl Generator {
+    fn below(&mut self, end: u64) -> u64 {
+        let drawn = self.0 % end;
+        self.0 /= end;
+        drawn
+    }
+
+    fn of<T: Copy>(&mut self, all: &[T]) -> T {
+        all[usize::try_from(self.below(all.len() as u64)).expect("small")]
+    }
+
+    fn seldom(&mut self) -> bool {
+        self.below(4) == 3
+    }
+}
+
+fn time(seconds: u64) -> String {
+    format!("2026-11-21T10:00:{seconds:02}Z")
+}
+
+fn pod(draw: &mut Generator) -> (ObjectKey, Value) {
+    let (namespace, name) = (draw.of(&NAMESPACES), format!("p{}", draw.below(5)));
+    let mut metadata = json!({
+        "name": name, "namespace": namespace, "uid": format!("{namespace}-{name}-{}", draw.below(2)),
+        "labels": {"app": draw.of(&["x", "y"])}, "creationTimestamp": time(draw.below(3)),
+    });
+    if !draw.seldom() {
+        let uid = draw.of(&["rs1", "rs2"]);
+        metadata["ownerReferences"] = json!([{
+            "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": uid, "uid": uid, "controller": true,
+        }]);
+    }
+    if draw.seldom() {
+        metadata["deletionTimestamp"] = json!(time(30));
+    }
+    let mut spec = json!({"containers": [{
+        "name": "c", "resources": {"requests": {"cpu": draw.of(&["100m", "1"]), "x.y/z": "1"}},
+        "ports": [{"containerPort": 80, "hostPort": draw.of(&[0, 80])}],
+    }]});
+    if draw.seldom() {
+        let terms = json!([{"topologyKey": "rack", "labelSelector": {}}]);
+        spec["affinity"] =
+            json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+    }
+    if !draw.seldom() {
+        spec["nodeName"] = json!(draw.of(&NODES));
+    }
+    let phase = draw.of(&["Pending", "Running", "Running", "Succeeded"]);
+    let ready = draw.of(&["True", "False"]);
+    let conditions = json!([
+        {"type": "Ready", "status": ready, "lastTransitionTime": time(draw.below(20))},
+        {"type": "PodScheduled", "status": draw.of(&["True", "False"]), "reason": "No", "message": "room"},
+    ]);
+    let status = json!({"phase": phase, "conditions": conditions});
+    let object = json!({"metadata": metadata, "spec": spec, "status": status});
+    (ObjectKey::new(resources::PODS, namespace, name), object)
+}
+
+fn node(draw: &mut Generator) -> (ObjectKey, Value) {
+    let name = draw.of(&NODES);
+    let mut labels = json!({"topology.kubernetes.io/zone": draw.of(&["east", "west"])});
+    if draw.seldom() {
+        labels["kubernetes.io/hostname"] = json!("shared");
+    }
+    let status = json!({
+        "allocatable": {"cpu": draw.of(&["2", "4"]), "pods": "10"},
+        "conditions": [{"type": "Ready", "status": draw.of(&["True", "True", "False"])}],
+    });
+    let spec = json!({"unschedulable": draw.seldom()});
+    let object = json!({"metadata": {"name": name, "uid": name, "labels": labels}, "spec": spec, "status": status});
+    (ObjectKey::new(resources::NODES, "", name), object)
+}
+
+fn other(draw: &mut Generator) -> (ObjectKey, Value) {
+    let (namespace, name) = (draw.of(&NAMESPACES), draw.of(&["rs1", "rs2"]));
+    let labels = json!({"app": draw.of(&["x", "y"])});
+    let (resource, rest) = match draw.below(3) {
+        0 => (resources::REPLICA_SETS, json!({"spec": {"selector": {"matchLabels": labels}}})),
+        1 => (resources::SERVICES, json!({"spec": {"selector": labels}})),
+        _ => (resources::EVENTS, json!({"lastTimestamp": time(draw.below(9)), "count": 2})),
+    };
+    let uid = format!("{resource}-{namespace}-{name}-{}", draw.below(2));
+    let mut object = rest;
+    object["metadata"] =
+        json!({"name": name, "namespace": namespace, "uid": uid, "labels": labels});
+    (ObjectKey::new(resource, namespace, name), object)
+}
+
+/// Everything that is counted, by names; numbers of nodes and domains are a matter of history.
+fn books(world: &Cache) -> Vec<String> {
+    let mut books = Vec::new();
+    let nodes = world.nodes();
+    for name in NODES {
+        let Some(book) = nodes.named(name) else { continue };
+        let pods: Vec<_> = book.pods().map(|pod| &pod.key).collect();
+        let beside = |place: usize| {
+            let same = nodes.all().filter(|(_, other)| other.places[place] == book.places[place]);
+            same.map(|(_, other)| other.name.to_string()).collect::<Vec<_>>()
+        };
+        let is_there = book.node.is_some();
+        let beside = is_there.then(|| [beside(0), beside(1)]);
+        books.push(format!(
+            "{name}: {is_there} {} {:?} {:?} {beside:?} {pods:?}",
+            book.open, book.allocatable, book.usage
+        ));
+    }
+    let wall: Timestamp = time(25).parse().expect("a time");
+    let now = Now { monotonic: Duration::ZERO, wall };
+    for (likeness, tally) in NAMESPACES.iter().flat_map(|namespace| world.tallies(namespace)) {
+        let pods: Vec<_> = tally.pods().map(|pod| (&pod.key, pod.revision)).collect();
+        let on = tally.nodes().map(|(id, pods)| (&nodes.book(id).name, pods));
+        let on: BTreeMap<_, _> = on.collect();
+        let available = tally.available(Duration::from_secs(15), now);
+        let counts = (tally.active, tally.ready, tally.terminating, tally.fingerprint);
+        books.push(format!("{likeness:?}: {counts:?} {available:?} {on:?} {pods:?}"));
+    }
+    books
+}
+
+/// What is kept so that nobody has to go through all nodes or pods is what is found by going through them.
+fn recount(world: &Cache) {
+    let nodes = world.nodes();
+    let names: Vec<&str> = nodes.all().map(|(_, book)| &*book.name).collect();
+    assert_eq!(names, Vec::from_iter(world.of(&resources::NODES).map(|it| &*it.key.name)));
+    let mut open: Vec<_> = nodes.all().filter(|(_, book)| book.open).collect();
+    open.sort_by_key(|(id, book)| (book.pods().filter(|pod| !pod.finished()).count(), *id));
+    assert!(nodes.emptiest().eq(open.iter().map(|(id, _)| *id)));
+    for (place, domains) in nodes.places().iter().enumerate() {
+        let mut counts = BTreeMap::new();
+        for domain in nodes.all().filter_map(|(_, book)| book.places[place]) {
+            *counts.entry(domain).or_insert(0) += 1;
+        }
+        assert_eq!(domains.count(), counts.len());
+        assert!(counts.into_iter().all(|(domain, nodes)| domains.nodes(domain) == nodes));
+    }
+    let pods = || world.all::<Pod>().map(|(_, pod)| pod);
+    let shunning = pods().filter(|it| it.bound() && !it.finished() && !it.spec.shuns().is_empty());
+    let kept: BTreeSet<_> =
+        nodes.shunning().flat_map(|(.., pods)| pods).map(|it| &it.key).collect();
+    assert_eq!(kept, shunning.map(|pod| &pod.key).collect());
+    let waiting = || pods().filter(|pod| pod.active() && !pod.bound());
+    assert_eq!(world.waiting_counts().map(|(.., pods)| pods).sum::<usize>(), waiting().count());
+    let untried = waiting().filter(|pod| pod.refusal.is_none());
+    assert_eq!(world.oldest_untried(), untried.map(|pod| pod.metadata.created).min());
+    for (namespace, app) in NAMESPACES.into_iter().flat_map(|it| [(it, "x"), (it, "y")]) {
+        let labels = [("app".to_owned(), app.to_owned())].into();
+        let marked = world.tallies(namespace).filter(|(it, _)| it.labels["app"] == app);
+        assert!(world.tallies_with(namespace, Some(&labels)).eq(marked));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
+
+    #[test]
+    fn books_are_a_function_of_the_objects(
+        story in prop::collection::vec((any::<u64>(), 0..10_u8), 1..120),
+    ) {
+        let mut world = Cache::new();
+        let mut objects: BTreeMap<ObjectKey, (u64, Vec<u8>)> = BTreeMap::new();
+        for (revision, (seed, kind)) in (1..).zip(story) {
+            let mut draw = Generator(seed);
+            let goes = draw.seldom();
+            let (key, object) = match kind {
+                0..=5 => pod(&mut draw),
+                6 | 7 => node(&mut draw),
+                _ => other(&mut draw),
+            };
+            if goes {
+                objects.remove(&key);
+                world.apply(&ObjectEvent::delete(key, revision));
+            } else {
+                let stored = canonical::encode(&object);
+                world.apply(&ObjectEvent::put(key.clone(), revision, &stored));
+                objects.insert(key, (revision, stored));
+            }
+        }
+        let mut afresh = Cache::new();
+        for (key, (revision, stored)) in objects {
+            afresh.apply(&ObjectEvent::put(key, revision, &stored));
+        }
+        for object in world.objects() {
+            prop_assert_eq!(&object.defect, &None);
+        }
+        prop_assert_eq!(books(&world), books(&afresh));
+        recount(&world);
+        let (is, should) = (&world.index, &afresh.index);
+        prop_assert_eq!(&is.by_uid, &should.by_uid);
+        prop_assert_eq!(&is.dependents, &should.dependents);
+        prop_assert_eq!(&is.unowned, &should.unowned);
+        prop_assert_eq!(&is.selecting, &should.selecting);
+        prop_assert_eq!(&is.events, &should.events);
+        prop_assert_eq!(&is.finished_pods, &should.finished_pods);
+        prop_assert_eq!(&is.waiting, &should.waiting);
+    }
+}

@@ -1,0 +1,120 @@
+//! Panic containment for cache updates.
+//!
+//! An object whose decoding or indexing panics stays in the cache with only its metadata, so garbage collection and namespace deletion
+//! still see it. Other controllers must not take it for deleted, or they would release a claim's volume or replace a pod without end.
+//! So a plan that looks it up fails, and so does every plan for its owner.
+
+use std::sync::Arc;
+
+use podium_types::ObjectKey;
+use podium_types::panic_containment::{self, Panic, contain};
+
+use super::index::Index;
+use super::{Cache, ObjectEvent};
+use crate::object::{Object, Typed, TypedView};
+
+const COMPONENT: &str = "controller-cache";
+
+impl Cache {
+    /// Stores and indexes the object of an event, and returns it as cached.
+    pub(super) fn replace(
+        &mut self,
+        key: &Arc<ObjectKey>,
+        before: Option<&Object>,
+        event: &ObjectEvent,
+    ) -> Option<Object> {
+        self.opaque.remove(&event.key);
+        let after = event.stored.as_ref().map(|json| {
+            let decode = || Object::decode(key, event.revision, json, &mut self.shared);
+            contain(COMPONENT, decode).unwrap_or_else(|panic| {
+                self.opaque.insert(event.key.clone(), panic);
+                Object::opaque(key, event.revision, json, &mut self.shared)
+            })
+        });
+        match &after {
+            Some(after) => self.objects.insert(after.clone()),
+            None => self.objects.remove(key),
+        }
+        if contain(COMPONENT, || self.index.replace(before, after.as_ref())).is_ok() {
+            return after;
+        }
+        self.reindex(|index, object| index.replace(None, Some(object)));
+        self.objects.get(key).cloned()
+    }
+
+    /// Replaces a half-updated index with a new one. Objects for which `insert` panics become opaque.
+    fn reindex(&mut self, insert: impl Fn(&mut Index, &Object)) {
+        loop {
+            self.index = Index::default();
+            let failed = self.objects.all().find_map(|object| {
+                let panic = contain(COMPONENT, || insert(&mut self.index, object)).err()?;
+                Some((object.clone(), panic))
+            });
+            let Some((object, panic)) = failed else { return };
+            if let Some(panic) = self.opaque.insert((*object.key).clone(), panic) {
+                // Not even its metadata can be indexed.
+                panic.resume();
+            }
+            self.objects.insert(Object { view: TypedView::Bare(Arc::default()), ..object });
+        }
+    }
+
+    /// The typed view of an object. Fails the current plan if the object is opaque.
+    pub(super) fn typed<'a, T: Typed>(&self, object: &'a Object) -> Option<&'a Arc<T>> {
+        let view = T::of(&object.view);
+        if view.is_none() && object.key.resource == T::RESOURCE {
+            self.require_cached(|key| *key == *object.key);
+        }
+        view
+    }
+
+    /// Fails the current plan if `owner` controls an opaque object and is not being deleted.
+    pub(crate) fn require_dependents(&self, owner: &ObjectKey) {
+        let owner_of = |key: &ObjectKey| self.by_uid(&self.object(key)?.metadata.controller()?.uid);
+        self.require_cached(|key| {
+            owner_of(key).is_some_and(|it| *it.key == *owner && !it.terminating())
+        });
+    }
+
+    /// Fails the current plan with the panic of an opaque object that it needs.
+    pub(super) fn require_cached(&self, is_needed: impl Fn(&ObjectKey) -> bool) {
+        if let Some((_, panic)) = self.opaque.iter().find(|(key, _)| is_needed(key))
+            && panic_containment::is_inside()
+        {
+            Panic::clone(panic).resume();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_types::kind::resources;
+    use serde_json::json;
+
+    use super::*;
+    use crate::pod::Pod;
+
+    #[test]
+    fn object_that_breaks_the_index_is_opaque_but_never_absent() {
+        panic_containment::enable();
+        let key = |name: &str| ObjectKey::new(resources::PODS, "ns", name);
+        let put = |name: &str, owner: &str, revision| {
+            let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": owner, "uid": owner, "controller": true});
+            let pod = json!({"metadata": {"uid": name, "ownerReferences": [owner]}, "spec": {"nodeName": "n"}});
+            ObjectEvent::put(key(name), revision, pod.to_string().as_bytes())
+        };
+        let mut world = Cache::new();
+        world.apply(&put("owner", "none", 1));
+        world.apply(&put("bad", "owner", 2));
+        world.reindex(|index, object| {
+            index.replace(None, Some(object));
+            assert!(object.key.name != "bad" || Pod::of(&object.view).is_none(), "injected");
+        });
+        assert_eq!(world.pods_on("n").count(), 1);
+        assert_eq!(world.dependents("owner").count(), 1, "the garbage collector sees it");
+        assert!(contain("test", || world.get::<Pod>(&key("bad"))).is_err());
+        assert!(contain("test", || world.require_dependents(&key("owner"))).is_err());
+        world.apply(&put("bad", "owner", 3));
+        assert!(world.opaque.is_empty() && world.pods_on("n").count() == 2);
+    }
+}

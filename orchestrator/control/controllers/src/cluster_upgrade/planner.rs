@@ -1,0 +1,421 @@
+//! What to do next about an upgrade: from the object and the machines as they are, without a memory of what was decided before. So
+//! whoever leads goes on where another has stopped.
+//!
+//! ```text
+//!            order            cordon, evict           order: boot                 uncordon
+//!   Idle ───────────► Fetching ──► Staged ─────────────────────────► Booting ──► There
+//!                        │                                              │
+//!                        └──► Refused: nothing goes on                  └──► FellBack: all return to what they ran before
+//! ```
+//!
+//! # Rules
+//!
+//! - Which version the machines go back to is written down before any of them moves, and that they go back, before any does.
+//! - One machine goes first: one that has the image, else a worker, else a voter. No other is told anything until that one serves, and
+//!   for as long as a channel's versions have to wait. The leader is the last of all.
+//! - No more machines are cordoned for this, or down, than `maxUnavailable` says, and a voter only if all other voters serve.
+//! - Nothing is cordoned while a disruption budget lets none of its pods go.
+//! - Once all machines have had the version, one that comes later and falls back takes no other with it.
+//! - What was told to boot is left alone until it has said how that went.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
+use podium_types::kinds::podium::cluster_upgrade::{ClusterUpgradeStatus, OsFailure};
+use podium_types::{ClusterUpgrade, Now, ObjectKey, OsImage, OsOrder, OsRelease};
+
+use super::drain::DrainState;
+use super::fleet::{Cordon, MachinePhase, Member};
+use super::quorum::can_spare;
+use super::{maintenance_window, progress};
+use crate::planted_bugs::{self, Bug};
+use crate::pod::elapsed;
+
+/// How soon it is looked again whether a machine's pods may leave it. Their budgets are heard of at once; that a pod has gone for
+/// another reason is not.
+const LOOK_AGAIN: Duration = Duration::from_secs(10);
+
+/// Looks up what keeps one machine, when its turn has come.
+pub(super) type Lookup<'a> = dyn Fn(&str) -> DrainState + 'a;
+
+/// What is to be done now.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Decision {
+    /// What machines are to have, by their names.
+    pub(super) orders: Vec<(String, OsOrder)>,
+    pub(super) cordon: Vec<String>,
+    pub(super) uncordon: Vec<String>,
+    /// Pods, with their uids.
+    pub(super) evict: Vec<(ObjectKey, String)>,
+    pub(super) status: ClusterUpgradeStatus,
+    /// When to look again if nothing happens.
+    pub(super) wake: Option<Duration>,
+}
+
+/// See the module.
+pub(super) fn next(
+    members: &[Member<'_>],
+    upgrade: &ClusterUpgrade,
+    now: Now,
+    leaving: &Lookup<'_>,
+) -> Decision {
+    let generation = upgrade.metadata.generation.unwrap_or_default();
+    let known = upgrade.status.clone().unwrap_or_default();
+    let Some(wanted) = upgrade.spec.release() else {
+        let conditions = known.conditions;
+        let status = ClusterUpgradeStatus {
+            observed_generation: generation,
+            conditions,
+            ..ClusterUpgradeStatus::default()
+        };
+        return Decision { uncordon: left_behind(members), status, ..Decision::default() };
+    };
+    if known.observed_generation != generation {
+        let status = ClusterUpgradeStatus {
+            observed_generation: generation,
+            before: most_run(members, |member| !member.runs(&wanted)),
+            conditions: known.conditions,
+            ..ClusterUpgradeStatus::default()
+        };
+        return Decision { status: progress::begun(status, now), ..Decision::default() };
+    }
+    let fell = |member: &&Member<'_>| member.place(&wanted, generation) == MachinePhase::FellBack;
+    // One that comes later and fails is its own trouble: the version has proven itself.
+    if known.failed.is_none()
+        && !progress::says(&known, progress::DONE)
+        && let Some(member) = members.iter().find(fell)
+    {
+        let reason = member.status.map(|status| status.message.clone()).unwrap_or_default();
+        let failed = Some(OsFailure { machine: member.name.to_owned(), reason });
+        let status = ClusterUpgradeStatus { failed, ..known };
+        return Decision { status: progress::failed(status, now), ..Decision::default() };
+    }
+    let returns = known.failed.is_some() && !planted_bugs::active(Bug::GoOnAfterFallback);
+    let goal = match returns {
+        false => Some(wanted.clone()),
+        true if planted_bugs::active(Bug::ForgetWhatWasBefore) => most_run(members, |_| true),
+        true => known.before.clone(),
+    };
+    let Some(goal) = goal else {
+        let mut status = known;
+        status.waits_for = vec!["it is not known what the machines ran before".to_owned()];
+        return Decision { uncordon: left_behind(members), status, ..Decision::default() };
+    };
+    let line = line(members, &goal, &wanted, (generation, returns));
+    let course = Rollout { upgrade, generation, goal, returns, line, now, leaving };
+    course.decide(known)
+}
+
+/// Machines that are cordoned for an upgrade that does not go on.
+pub(super) fn left_behind(members: &[Member<'_>]) -> Vec<String> {
+    let left = |member: &&Member<'_>| member.cordon == Cordon::Ours && member.is_steady();
+    members.iter().filter(left).map(|member| member.name.to_owned()).collect()
+}
+
+/// The release that most of some machines run and have blessed.
+fn most_run(members: &[Member<'_>], some: impl Fn(&Member<'_>) -> bool) -> Option<OsRelease> {
+    let mut runs = BTreeMap::new();
+    for member in members.iter().filter(|member| some(member)) {
+        let Some(slot) = member.status.map(|status| &status.running) else { continue };
+        if slot.blessed && !slot.digest.is_empty() {
+            *runs.entry((&slot.digest, &slot.version)).or_insert(0_usize) += 1;
+        }
+    }
+    let ((digest, version), _) = runs.into_iter().max_by_key(|(_, count)| *count)?;
+    // Who was told to run it knows where it is to be had, and by whom it is signed.
+    let orders = members.iter().filter_map(|member| member.order);
+    let image = orders.map(|order| &order.image).find(|image| image.digest == *digest);
+    let plain = || OsImage { digest: digest.clone(), ..OsImage::default() };
+    Some(OsRelease { version: version.clone(), image: image.cloned().unwrap_or_else(plain) })
+}
+
+/// A machine, and where it is on its way to the goal.
+pub(super) struct UpgradingMachine<'a> {
+    pub(super) member: &'a Member<'a>,
+    pub(super) place: MachinePhase,
+    /// Whether it is still to get there.
+    pub(super) is_due: bool,
+}
+
+/// All machines, in the order in which their turns come.
+fn line<'a>(
+    members: &'a [Member<'a>],
+    goal: &OsRelease,
+    wanted: &OsRelease,
+    (generation, returns): (i64, bool),
+) -> Vec<UpgradingMachine<'a>> {
+    let traveller = |member: &'a Member<'a>| {
+        let place = member.place(goal, generation);
+        // Only those return that have left.
+        let is_due = if returns { member.runs(wanted) } else { place != MachinePhase::There };
+        UpgradingMachine { member, place, is_due: is_due || place == MachinePhase::Booting }
+    };
+    let mut line: Vec<_> = members.iter().map(traveller).collect();
+    line.sort_by_key(|it| (it.member.leads, !it.member.has(goal), it.member.votes, it.member.name));
+    line
+}
+
+/// An upgrade that is under way, or a way back.
+pub(super) struct Rollout<'a> {
+    pub(super) upgrade: &'a ClusterUpgrade,
+    pub(super) generation: i64,
+    pub(super) goal: OsRelease,
+    pub(super) returns: bool,
+    pub(super) line: Vec<UpgradingMachine<'a>>,
+    pub(super) now: Now,
+    leaving: &'a Lookup<'a>,
+}
+
+/// Who may begin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextMachines<'a> {
+    Everybody,
+    /// The first, alone.
+    Of(&'a str),
+    Nobody,
+}
+
+impl NextMachines<'_> {
+    fn is_of(self, member: &Member<'_>) -> bool {
+        self == NextMachines::Everybody || self == NextMachines::Of(member.name)
+    }
+}
+
+/// What a decision waits for, in words, and how long at most.
+#[derive(Default)]
+struct WaitReasons {
+    reasons: Vec<String>,
+    wake: Option<Duration>,
+}
+
+impl WaitReasons {
+    fn add(&mut self, reason: String, wake: Option<Duration>) {
+        self.reasons.push(reason);
+        self.wake = self.wake.into_iter().chain(wake).min();
+    }
+}
+
+impl Rollout<'_> {
+    fn decide(&self, mut status: ClusterUpgradeStatus) -> Decision {
+        let (mut decision, mut waits) = (Decision::default(), WaitReasons::default());
+        let is_there = self.line.iter().any(|it| it.place == MachinePhase::There);
+        if !self.returns && is_there && status.first_at.is_none() {
+            status.first_at = Some(Time(self.now.wall));
+        }
+        for refused in self.line.iter().filter(|it| it.place == MachinePhase::Refused) {
+            waits.add(progress::refusal(refused.member), None);
+        }
+        let is_refused = !waits.reasons.is_empty();
+        let turn = self.turn(&status, &mut waits);
+        self.order(turn, is_refused, &mut decision);
+        let mut keep = Vec::new();
+        if self.returns || self.upgrade.spec.applies() {
+            let room = self.go_on(turn, &mut decision, &mut waits, &mut keep);
+            if !is_refused {
+                self.take_down(turn, room, &mut decision, &mut waits);
+            }
+        }
+        if !planted_bugs::active(Bug::LeaveCordoned) {
+            let back = self.line.iter().map(|it| (it.member, it.place));
+            let back = back.filter(|(member, place)| {
+                let is_ours = member.cordon == Cordon::Ours && member.serves;
+                is_ours && *place != MachinePhase::Booting && !keep.contains(&member.name)
+            });
+            decision.uncordon = back.map(|(member, _)| member.name.to_owned()).collect();
+        }
+        decision.wake = waits.wake;
+        decision.status = progress::report(self, status, waits.reasons);
+        decision
+    }
+
+    /// Whose turn it is to begin.
+    fn turn(&self, status: &ClusterUpgradeStatus, waits: &mut WaitReasons) -> NextMachines<'_> {
+        let is_proof = |it: &UpgradingMachine<'_>| match it.place {
+            MachinePhase::There => true,
+            MachinePhase::Staged => !self.upgrade.spec.applies(),
+            MachinePhase::Idle
+            | MachinePhase::Fetching
+            | MachinePhase::Refused
+            | MachinePhase::Booting
+            | MachinePhase::FellBack => false,
+        };
+        if self.returns || self.line.iter().any(is_proof) {
+            let left = self.probation(status);
+            if left.is_zero() {
+                return NextMachines::Everybody;
+            }
+            let since = "the others wait until the first machine has run it for long enough";
+            waits.add(since.to_owned(), Some(left));
+            return NextMachines::Nobody;
+        }
+        let has_begun = |it: &&UpgradingMachine<'_>| match it.place {
+            MachinePhase::Fetching | MachinePhase::Refused | MachinePhase::Staged => {
+                it.member.serves
+            }
+            MachinePhase::Booting => true,
+            MachinePhase::Idle | MachinePhase::FellBack | MachinePhase::There => false,
+        };
+        let may_begin =
+            |it: &&UpgradingMachine<'_>| it.member.serves && it.place == MachinePhase::Idle;
+        // Several machines have begun if the canary was unreachable for a while. The one that is furthest along keeps the turn.
+        let begun = self.line.iter().filter(has_begun);
+        let first = begun
+            .min_by_key(|it| (it.place != MachinePhase::Booting, it.member.cordon != Cordon::Ours));
+        let first = first.or_else(|| self.line.iter().find(may_begin));
+        first.map_or(NextMachines::Nobody, |first| NextMachines::Of(first.member.name))
+    }
+
+    /// For how long others still wait for the first machine. Only for new versions that the cluster looks for by itself.
+    fn probation(&self, status: &ClusterUpgradeStatus) -> Duration {
+        let spec = &self.upgrade.spec;
+        let Some(channel) = spec.channel.as_ref().filter(|_| spec.applies() && !self.returns)
+        else {
+            return Duration::ZERO;
+        };
+        if status.before.as_ref().is_some_and(|before| !self.goal.is_later_than(before)) {
+            return Duration::ZERO;
+        }
+        let since = status.first_at.as_ref().map(|at| elapsed(at.0, self.now));
+        let span = Duration::from_secs(3600 * u64::from(channel.hours()));
+        span.saturating_sub(since.unwrap_or_default())
+    }
+
+    /// Tells machines to get the image. Each that has it hands it on to one other at a time.
+    fn order(&self, turn: NextMachines<'_>, is_refused: bool, decision: &mut Decision) {
+        let serving = || self.line.iter().filter(|it| it.member.serves);
+        let have = serving().filter(|it| it.member.has(&self.goal)).count();
+        let mut fetch = serving().filter(|it| it.place == MachinePhase::Fetching).count();
+        for it in serving().filter(|it| it.is_due) {
+            let begins = it.place == MachinePhase::Idle && turn.is_of(it.member) && !is_refused;
+            // Who would not go down is to be ready until it can.
+            let stays =
+                it.place == MachinePhase::Refused && it.member.order.is_some_and(|it| it.boot);
+            if begins && (it.member.has(&self.goal) || fetch < have.max(1)) {
+                fetch += usize::from(!it.member.has(&self.goal));
+                decision.orders.push(self.order_of(it.member, false));
+            } else if stays {
+                decision.orders.push(self.order_of(it.member, false));
+            }
+        }
+    }
+
+    fn order_of(&self, member: &Member<'_>, boot: bool) -> (String, OsOrder) {
+        let OsRelease { version, image } = self.goal.clone();
+        (member.name.to_owned(), OsOrder { version, image, boot, generation: self.generation })
+    }
+
+    /// Goes on with machines that are cordoned already, as many as may be away. Gives how many more may be.
+    fn go_on<'a>(
+        &'a self,
+        turn: NextMachines<'_>,
+        decision: &mut Decision,
+        waits: &mut WaitReasons,
+        keep: &mut Vec<&'a str>,
+    ) -> usize {
+        let boots = self.line.iter().filter(|it| it.place == MachinePhase::Booting).count();
+        let more = usize::from(planted_bugs::active(Bug::TakeTwoVoters));
+        let mut room = (self.upgrade.spec.at_once() + more).saturating_sub(boots);
+        let ours =
+            |it: &&UpgradingMachine<'_>| it.member.cordon == Cordon::Ours && it.member.serves;
+        let drains = |it: &&UpgradingMachine<'_>| it.is_due && it.place == MachinePhase::Staged;
+        for it in self.line.iter().filter(ours).filter(drains) {
+            // One that was off for a while may find that another has gone in its place.
+            if room > 0 && turn.is_of(it.member) {
+                room -= 1;
+                keep.push(it.member.name);
+                self.drain(it.member, decision, waits);
+            }
+        }
+        let back =
+            self.line.iter().filter(ours).filter(|it| it.place != MachinePhase::Booting).count();
+        room.saturating_sub(back - keep.len())
+    }
+
+    /// Takes further machines down.
+    fn take_down(
+        &self,
+        turn: NextMachines<'_>,
+        room: usize,
+        decision: &mut Decision,
+        waits: &mut WaitReasons,
+    ) {
+        let is_next = |it: &&UpgradingMachine<'_>| {
+            let waits = it.is_due && it.place == MachinePhase::Staged && it.member.serves;
+            waits && it.member.cordon != Cordon::Ours && turn.is_of(it.member)
+        };
+        let mut next = self.line.iter().filter(is_next).peekable();
+        if room == 0 || next.peek().is_none() {
+            return;
+        }
+        let windows = self.upgrade.spec.channel.as_ref().map(|channel| &channel.windows);
+        let opens =
+            windows.map(|all| maintenance_window::opens_in(all, self.now.wall)).unwrap_or_default();
+        if !opens.is_zero() {
+            return waits.add("machines may not reboot at this time".to_owned(), Some(opens));
+        }
+        let mut taken: Vec<&str> = Vec::new();
+        for it in next {
+            if taken.len() == room {
+                return;
+            }
+            let name = it.member.name;
+            // One that has begun as the first and leads since then goes on: all others wait for it.
+            if it.member.leads && turn == NextMachines::Everybody && self.others_are_due() {
+                continue;
+            }
+            if let Err(why) = self.spare(it.member, &taken) {
+                waits.add(format!("{name}: {why}"), None);
+                continue;
+            }
+            if it.member.cordon == Cordon::Theirs {
+                self.drain(it.member, decision, waits);
+            } else {
+                let DrainState { blocked, .. } = (self.leaving)(name);
+                if !blocked.is_empty() && !planted_bugs::active(Bug::CordonWhileBlocked) {
+                    blocked
+                        .iter()
+                        .for_each(|why| waits.add(format!("{name}: {why}"), Some(LOOK_AGAIN)));
+                    continue;
+                }
+                decision.cordon.push(name.to_owned());
+            }
+            taken.push(name);
+        }
+    }
+
+    /// Has the pods of a machine leave it and, when they have, the machine boot.
+    fn drain(&self, member: &Member<'_>, decision: &mut Decision, waits: &mut WaitReasons) {
+        let DrainState { left, free, blocked } = (self.leaving)(member.name);
+        if left > 0 {
+            decision.evict.extend(free);
+            for why in blocked {
+                waits.add(format!("{}: {why}", member.name), Some(LOOK_AGAIN));
+            }
+            return;
+        }
+        match self.spare(member, &[]) {
+            Ok(()) => decision.orders.push(self.order_of(member, true)),
+            Err(why) => waits.add(format!("{}: {why}", member.name), None),
+        }
+    }
+
+    /// Whether machines that do not lead are still to get there, and could.
+    fn others_are_due(&self) -> bool {
+        let is_due = |it: &UpgradingMachine<'_>| it.is_due && it.place != MachinePhase::FellBack;
+        self.line.iter().any(|it| is_due(it) && it.member.serves && !it.member.leads)
+    }
+
+    /// Whether the store can do without a machine. Who is about to go down, `taken` or cordoned, does not serve.
+    fn spare(&self, member: &Member<'_>, taken: &[&str]) -> Result<(), String> {
+        if planted_bugs::active(Bug::TakeTwoVoters) {
+            return Ok(());
+        }
+        let serves = |it: &Member<'_>| {
+            it.is_steady() && it.cordon != Cordon::Ours && !taken.contains(&it.name)
+        };
+        let voters = self.line.iter().map(|it| it.member).filter(|it| it.votes);
+        let voters: Vec<_> = voters.map(|it| (it.name.to_owned(), serves(it))).collect();
+        can_spare(member.name, &voters)
+    }
+}

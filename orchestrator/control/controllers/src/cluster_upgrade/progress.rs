@@ -1,0 +1,132 @@
+//! How far an upgrade is, for people and their tools: the object's status.
+
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use podium_types::kinds::podium::cluster_upgrade::ClusterUpgradeStatus;
+use podium_types::{Now, OsRelease};
+
+use super::fleet::{Cordon, MachinePhase, Member};
+use super::planner::{Rollout, UpgradingMachine};
+
+/// Something is still to be done.
+pub(super) const PROGRESSING: &str = "Progressing";
+/// All machines that served had the version. It stays so when others come.
+pub(super) const DONE: &str = "Done";
+/// It did not work on a machine, and all have returned, or do.
+const FAILED: &str = "Failed";
+/// As many lines as people read.
+const MOST_REASONS: usize = 10;
+
+/// Why a machine does not take an image.
+pub(super) fn refusal(member: &Member<'_>) -> String {
+    let refusals = member.status.map(|status| &status.refusals).into_iter().flatten();
+    let refusals: Vec<String> =
+        refusals.map(|it| format!("{}: {}; {}", it.check, it.found, it.advice)).collect();
+    format!("{} refuses it: {}", member.name, refusals.join("; "))
+}
+
+/// The status of an upgrade that has just been asked for: what is known of the one before it holds no more.
+pub(super) fn begun(mut status: ClusterUpgradeStatus, now: Now) -> ClusterUpgradeStatus {
+    let reason = ("Asked", "");
+    set(&mut status, PROGRESSING, true, reason, now);
+    set(&mut status, DONE, false, reason, now);
+    set(&mut status, FAILED, false, reason, now);
+    status
+}
+
+/// The status of an upgrade that has just failed on a machine.
+pub(super) fn failed(mut status: ClusterUpgradeStatus, now: Now) -> ClusterUpgradeStatus {
+    let failure = failure(&status);
+    set(&mut status, DONE, false, ("FellBack", ""), now);
+    set(&mut status, FAILED, true, ("FellBack", &failure), now);
+    status
+}
+
+fn failure(status: &ClusterUpgradeStatus) -> String {
+    let failed = status.failed.as_ref();
+    failed.map(|it| format!("{}: {}", it.machine, it.reason)).unwrap_or_default()
+}
+
+/// The status as it is now; `reasons` are what keeps it from going on.
+pub(super) fn report(
+    course: &Rollout<'_>,
+    mut status: ClusterUpgradeStatus,
+    mut reasons: Vec<String>,
+) -> ClusterUpgradeStatus {
+    let OsRelease { version, .. } = &course.goal;
+    let wanted = course.upgrade.spec.release().unwrap_or_default();
+    let generation = course.generation;
+    let all = || course.line.iter().map(|it| it.member);
+    let updated = all().filter(|it| it.place(&wanted, generation) == MachinePhase::There).count();
+    status.machines = i32::try_from(course.line.len()).unwrap_or(i32::MAX);
+    status.updated = i32::try_from(updated).unwrap_or(i32::MAX);
+
+    let only_staged = !course.returns && !course.upgrade.spec.applies();
+    let is_open = |it: &UpgradingMachine<'_>| {
+        let is_ready = only_staged && it.place == MachinePhase::Staged;
+        let moves = it.place == MachinePhase::Booting || it.member.cordon == Cordon::Ours;
+        moves || (it.is_due && it.member.serves && !is_ready)
+    };
+    let mut open: Vec<&UpgradingMachine<'_>> =
+        course.line.iter().filter(|it| is_open(it)).collect();
+    open.sort_by_key(|it| it.member.name);
+    reasons.extend(open.iter().filter_map(|it| doing(it, version)));
+    reasons.truncate(MOST_REASONS);
+    status.waits_for = reasons;
+
+    let is_over = open.is_empty();
+    let (has_failed, failure) = (status.failed.is_some(), failure(&status));
+    let reason = match (has_failed, is_over) {
+        (false, false) => "Upgrading",
+        (false, true) => "Complete",
+        (true, false) => "Returning",
+        (true, true) => "Returned",
+    };
+    set(&mut status, PROGRESSING, !is_over, (reason, ""), course.now);
+    let is_done = says(&status, DONE) || (is_over && !has_failed);
+    set(&mut status, DONE, is_done, (reason, ""), course.now);
+    set(&mut status, FAILED, has_failed, (reason, &failure), course.now);
+    status
+}
+
+/// What a machine is at.
+fn doing(it: &UpgradingMachine<'_>, version: &str) -> Option<String> {
+    let (name, message) = (it.member.name, it.member.status.map(|status| &status.message));
+    Some(match it.place {
+        MachinePhase::Fetching => format!("{name} gets {version}"),
+        MachinePhase::Booting => format!("{name} boots {version}"),
+        MachinePhase::Staged if it.member.cordon == Cordon::Ours => format!("pods leave {name}"),
+        MachinePhase::FellBack => format!(
+            "{name} fell back from {version} ({}): write the object anew to have it try again",
+            message.map_or("", String::as_str)
+        ),
+        MachinePhase::Idle | MachinePhase::Refused | MachinePhase::Staged | MachinePhase::There => {
+            return None;
+        }
+    })
+}
+
+/// Whether a status says this.
+pub(super) fn says(status: &ClusterUpgradeStatus, kind: &str) -> bool {
+    status.conditions.iter().any(|it| it.type_ == kind && it.status == "True")
+}
+
+fn set(
+    status: &mut ClusterUpgradeStatus,
+    kind: &str,
+    holds: bool,
+    (reason, message): (&str, &str),
+    now: Now,
+) {
+    let value = if holds { "True" } else { "False" };
+    let known = status.conditions.iter().position(|it| it.type_ == kind);
+    let known = known.map(|place| status.conditions.remove(place));
+    let since = known.filter(|it| it.status == value).map(|it| it.last_transition_time.0);
+    status.conditions.push(Condition {
+        type_: kind.to_owned(),
+        status: value.to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        last_transition_time: Time(since.unwrap_or(now.wall)),
+        observed_generation: Some(status.observed_generation),
+    });
+}

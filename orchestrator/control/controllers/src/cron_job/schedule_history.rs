@@ -1,0 +1,117 @@
+//! Which times a CronJob has served: all up to `status.lastScheduleTime`, but for the gaps that an annotation names.
+//!
+//! A clock that is a year ahead for a moment leaves a last time that is a year ahead. The gap before it lets the CronJob go on when the
+//! clock is right again. Whatever is forgotten of the gaps counts as served, so nothing is ever run twice.
+
+use jiff::Timestamp;
+use podium_types::Step;
+use podium_types::k8s::api::batch::v1::{CronJob, CronJobStatus};
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
+use podium_types::kinds::batch::cron_job::Schedule;
+use podium_types::time::{add_seconds, parse_time, print_time};
+use serde_json::json;
+
+use crate::object::Object;
+use crate::workload::status;
+
+/// `FROM/TO,FROM/TO`: between these times, nothing has run.
+const GAPS: &str = "podium.dev/not-run-between";
+/// Where the diary begins, if a clock has shown a time before the CronJob was made.
+const SINCE: &str = "podium.dev/scheduled-since";
+/// The last time for which it was too late, so that this is said once.
+const MISSED: &str = "podium.dev/last-missed";
+/// Each is an outage, a pause or a jump of the clock. The one that was written longest ago is forgotten first.
+const MOST_GAPS: usize = 16;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ScheduleHistory {
+    created: Timestamp,
+    since: Option<Timestamp>,
+    last: Option<Timestamp>,
+    gaps: Vec<(Timestamp, Timestamp)>,
+    missed: Option<Timestamp>,
+}
+
+impl ScheduleHistory {
+    pub(super) fn of(cron: &CronJob) -> Self {
+        let note = |key| cron.metadata.annotations.as_ref()?.get(key);
+        let gaps = note(GAPS).into_iter().flat_map(|text| text.split(',')).filter_map(|gap| {
+            let (from, to) = gap.split_once('/')?;
+            parse_time(from).zip(parse_time(to))
+        });
+        let last = cron.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
+        Self {
+            created: cron.metadata.creation_timestamp.as_ref().map(|it| it.0).unwrap_or_default(),
+            last: last.map(|time| time.0),
+            gaps: gaps.take(MOST_GAPS).collect(),
+            since: note(SINCE).and_then(|text| parse_time(text)),
+            missed: note(MISSED).and_then(|text| parse_time(text)),
+        }
+    }
+
+    pub(super) fn has_served(&self, time: Timestamp) -> bool {
+        time <= self.last.unwrap_or(self.created) && self.gap_around(time).is_none()
+    }
+
+    /// The time that is to be served now. A gap counts only while the clock is in it.
+    pub(super) fn due(&self, schedule: &Schedule, now: Timestamp) -> Option<Timestamp> {
+        let time = schedule.latest(now)?;
+        let is_behind = self.gap_around(time).is_some_and(|place| self.gaps[place].1 <= now);
+        (!self.has_served(time) && !is_behind).then_some(time)
+    }
+
+    pub(super) fn serve(&mut self, time: Timestamp, schedule: &Schedule) {
+        let last = self.last.unwrap_or(self.created);
+        let mut left = Vec::new();
+        while let Some(place) = self.gap_around(time) {
+            let (from, to) = self.gaps.remove(place);
+            left = vec![(from, time), (time, to)];
+        }
+        if time > last {
+            left = vec![(last, time)];
+            self.last = Some(time);
+        }
+        left.retain(|(from, to)| schedule.next(*from).is_some_and(|next| next < *to));
+        self.open(left);
+    }
+
+    /// A CronJob that was made by a clock that was ahead does not wait for that time.
+    pub(super) fn reach_back(&mut self, schedule: &Schedule, now: Timestamp) {
+        let since = self.since.unwrap_or(self.created);
+        let Some(first) = schedule.next(now).filter(|first| *first <= since) else { return };
+        self.since = Some(add_seconds(first, -1));
+        self.open(vec![(add_seconds(first, -1), add_seconds(since, 1))]);
+    }
+
+    fn open(&mut self, gaps: Vec<(Timestamp, Timestamp)>) {
+        self.gaps.extend(gaps);
+        self.gaps.drain(..self.gaps.len().saturating_sub(MOST_GAPS));
+    }
+
+    /// It is too late for this time. Says whether that is news.
+    pub(super) fn miss(&mut self, time: Timestamp) -> bool {
+        self.missed.replace(time) != Some(time)
+    }
+
+    /// The one step that stores the diary with this status, if the CronJob has others.
+    pub(super) fn write(
+        &self,
+        object: &Object,
+        cron: &CronJob,
+        status: CronJobStatus,
+    ) -> Option<Step> {
+        let before = cron.status.clone().unwrap_or_default();
+        let after = CronJobStatus { last_schedule_time: self.last.map(Time), ..status };
+        if before == after && *self == Self::of(cron) {
+            return None;
+        }
+        let gaps = self.gaps.iter().map(|(from, to)| [*from, *to].map(print_time).join("/"));
+        let gaps = Some(gaps.collect::<Vec<_>>().join(",")).filter(|text| !text.is_empty());
+        let notes = json!({GAPS: gaps, SINCE: self.since.map(print_time), MISSED: self.missed.map(print_time)});
+        Some(status::write_noted(object, &json!(before), json!(after), Some(notes)))
+    }
+
+    fn gap_around(&self, time: Timestamp) -> Option<usize> {
+        self.gaps.iter().position(|(from, to)| *from < time && time < *to)
+    }
+}

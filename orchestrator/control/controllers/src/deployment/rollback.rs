@@ -1,0 +1,220 @@
+//! A Deployment that asks for it goes back by itself when a new version misses its deadline.
+//!
+//! When a rollout is complete, its ConfigMaps are copied and its ReplicaSet is marked as one that has served. When one times out, the
+//! Deployment gets the template that served last. Where a ConfigMap has changed since, that template names the copy; the user's objects
+//! are never written, and Secrets never copied. If that does not come up either, it stays: there is nothing better to go to.
+//!
+//! Copies belong to the Deployment, cannot be changed, are named by their content, and go with the last ReplicaSet that needs them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_types::feature_annotations::ROLL_BACK;
+use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
+use podium_types::kind::resources::CONFIG_MAPS;
+use podium_types::names::derived;
+use podium_types::{EventRecord, Now, ObjectKey, Propagation, References, Severity, Step};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::replica_sets::{PlannedReplicaSet, ReplicaSets};
+use super::{revision, status};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::object::{Object, Typed, Values};
+use crate::plan::{Plan, Verb};
+use crate::workload::annotation;
+use crate::workload::ownership::{Owner, reference_to};
+
+const COMPONENT: &str = "deployment-fallback";
+/// On a ReplicaSet: [`LastGoodRevision`], as JSON.
+pub(super) const SERVED: &str = "podium.dev/served";
+/// The label of copies.
+const COPY: &str = "podium.dev/copy-for-fallback";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RollbackController;
+
+#[derive(Serialize, Deserialize)]
+struct LastGoodRevision {
+    /// As which revision of the Deployment.
+    revision: i64,
+    /// The names of ConfigMaps, and of their copies.
+    copies: BTreeMap<String, String>,
+}
+
+impl LastGoodRevision {
+    fn of(set: &PlannedReplicaSet) -> Option<Self> {
+        serde_json::from_str(set.annotations.get(SERVED)?).ok()
+    }
+}
+
+impl Controller for RollbackController {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        if ![Deployment::RESOURCE, ReplicaSet::RESOURCE, CONFIG_MAPS].contains(&change.key.resource)
+        {
+            return Vec::new();
+        }
+        let owner = change.sides().find_map(|it| world.by_uid(&it.metadata.controller()?.uid));
+        let asking = change.after.iter().chain(owner).filter(|it| asking(it).is_some());
+        asking.map(|it| (*it.key).clone()).collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
+        world.object(key).and_then(|object| plan(world, object, now)).unwrap_or_default()
+    }
+
+    fn refused(
+        &self,
+        world: &Cache,
+        key: &ObjectKey,
+        verb: Verb,
+        message: &str,
+    ) -> Option<EventRecord> {
+        let message = format!("This version cannot be gone back to: {message}");
+        let object = world.object(key).filter(|_| verb == Verb::Create)?;
+        Some(object.notice(COMPONENT, Severity::Warning, "FailedCopy", message))
+    }
+}
+
+fn asking(object: &Object) -> Option<&Deployment> {
+    let deployment = Deployment::of(&object.view).filter(|_| !object.terminating())?;
+    let asks = annotation(&deployment.metadata, ROLL_BACK) == Some("true");
+    (asks && deployment.spec.paused != Some(true)).then_some(&**deployment)
+}
+
+fn plan(world: &Cache, object: &Object, now: Now) -> Option<Plan> {
+    let deployment = asking(object)?;
+    if deployment.status.as_ref()?.observed_generation != object.metadata.generation {
+        return None;
+    }
+    let owned = Owner { object, selector: &deployment.spec.selector }.objects::<ReplicaSet>(world);
+    let sets = ReplicaSets::new(world, deployment, &owned.objects, now);
+    let (keeper, new) = (RollbackSync { world, object, deployment }, sets.new.as_ref()?);
+    if LastGoodRevision::of(new)
+        .is_some_and(|served| served.revision == revision::number(&new.annotations))
+    {
+        Some(keeper.tidy(&sets))
+    } else if status::complete(deployment, &sets) && new.replicas > 0 {
+        keeper.remember(new)
+    } else if status::has_timed_out(deployment, &new.key.name) {
+        keeper.go_back(&sets)
+    } else {
+        None
+    }
+}
+
+struct RollbackSync<'a> {
+    world: &'a Cache,
+    object: &'a Object,
+    deployment: &'a Deployment,
+}
+
+impl RollbackSync<'_> {
+    /// First the copies, and when they are there the mark.
+    fn remember(&self, set: &PlannedReplicaSet) -> Option<Plan> {
+        let mut served = LastGoodRevision {
+            revision: revision::number(&set.annotations),
+            copies: BTreeMap::new(),
+        };
+        let mut plan = Plan::nothing();
+        for original in config_maps(set) {
+            let Some((name, values)) = self.copy_of(&original) else { continue };
+            if self.config_map(&name).is_none() {
+                let mut object = values.fields();
+                (object["apiVersion"], object["kind"]) = (json!("v1"), json!("ConfigMap"));
+                object["immutable"] = json!(true);
+                object["metadata"] = json!({
+                    "name": name, "namespace": set.key.namespace, "labels": {COPY: "true"},
+                    "ownerReferences": [reference_to(self.object)],
+                });
+                plan.push(Step::Create { resource: CONFIG_MAPS, object });
+            }
+            served.copies.insert(original, name);
+        }
+        if plan.is_empty() {
+            let uid = &set.before.as_ref()?.metadata.uid;
+            let patch = json!({"metadata": {"uid": uid, "annotations": {SERVED: json!(served).to_string()}}});
+            plan.push(Step::Patch { key: set.key.clone(), subresource: None, patch });
+        }
+        Some(plan)
+    }
+
+    fn go_back(&self, sets: &ReplicaSets) -> Option<Plan> {
+        let all = sets.all().filter_map(|set| Some((set, LastGoodRevision::of(set)?)));
+        let (set, served) = all.max_by_key(|(_, served)| served.revision)?;
+        let then = set.before.as_ref()?.spec.template.as_ref()?;
+        let mut template = json!({"metadata": revision::bare_metadata(then), "spec": then.spec});
+        for (original, copy) in &served.copies {
+            let has_changed = self.copy_of(original).is_none_or(|(name, _)| name != *copy);
+            if has_changed && self.config_map(copy).is_some() {
+                References::rename_config_map(&mut template["spec"], original, copy);
+            }
+        }
+        let mut object = json!(self.deployment);
+        if object["spec"]["template"] == template {
+            return None;
+        }
+        object["spec"]["template"] = template;
+        podium_types::object::set_metadata(&mut object, "managedFields", None);
+        let message = format!(
+            "The rollout has missed its deadline: going back to revision {}",
+            served.revision
+        );
+        let mut plan = Plan::nothing();
+        plan.push_told(
+            Step::Update { key: (*self.object.key).clone(), subresource: None, object },
+            self.object.notice(COMPONENT, Severity::Warning, "RolledBack", message),
+        );
+        Some(plan)
+    }
+
+    /// Deletes the copies that nobody needs.
+    fn tidy(&self, sets: &ReplicaSets) -> Plan {
+        let kept = sets
+            .all()
+            .filter_map(LastGoodRevision::of)
+            .flat_map(|served| served.copies.into_values());
+        let needed: BTreeSet<String> = sets.all().flat_map(config_maps).chain(kept).collect();
+        let copies =
+            self.world.dependents(self.object.uid()).filter(|it| is_copy(it) && !it.terminating());
+        let spare = copies.filter(|copy| !needed.contains(&copy.key.name));
+        Plan::of(spare.map(|copy| copy.delete(Propagation::Background)).collect())
+    }
+
+    /// Name and content that a copy of a ConfigMap would have now.
+    fn copy_of(&self, name: &str) -> Option<(String, &Values)> {
+        let content = self.config_map(name).filter(|it| !is_copy(it))?.view.values()?;
+        let digest = derived::digest(&[self.object.uid(), name, content.digest()]);
+        Some((derived::join(name, '-', &digest, 10), content))
+    }
+
+    fn config_map(&self, name: &str) -> Option<&Object> {
+        self.world.object(&ObjectKey::new(CONFIG_MAPS, &self.object.key.namespace, name))
+    }
+}
+
+fn is_copy(object: &Object) -> bool {
+    object.key.resource == CONFIG_MAPS && object.metadata.labels.contains_key(COPY)
+}
+
+fn config_maps(set: &PlannedReplicaSet) -> BTreeSet<String> {
+    let template = set.before.as_ref().and_then(|set| set.spec.template.as_ref());
+    References::of(&json!(template.map(|template| &template.spec))).config_maps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deployment_rollback_format_matches_its_fixtures() {
+        podium_formats::Format::new("deployment-rollback", 1)
+            .json::<LastGoodRevision>("annotation")
+            .check();
+    }
+}

@@ -1,0 +1,77 @@
+//! Which pods may be evicted together. It is reckoned as the API does when it is asked to evict a pod, which has the last word.
+
+use std::collections::BTreeMap;
+
+use podium_types::ObjectKey;
+use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
+
+use crate::cache::Cache;
+use crate::pod::{Phase, Pod};
+use crate::selector;
+
+/// What one plan has taken of each budget.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EvictionBudget<'a>(BTreeMap<&'a ObjectKey, i32>);
+
+/// Why a pod stays.
+pub(crate) enum EvictionBlocker<'a> {
+    /// Others of its budget go first.
+    Later,
+    /// This budget spares none.
+    By(&'a ObjectKey),
+    /// It has several budgets, and the API evicts no such pod.
+    BySeveral,
+}
+
+impl<'a> EvictionBudget<'a> {
+    /// Charges the eviction of a pod to its budget.
+    pub(crate) fn take(&mut self, world: &'a Cache, pod: &Pod) -> Result<(), EvictionBlocker<'a>> {
+        match budget(world, pod) {
+            Budget::None => Ok(()),
+            Budget::Several => Err(EvictionBlocker::BySeveral),
+            Budget::Some { key, allowed: ..=0 } => Err(EvictionBlocker::By(key)),
+            Budget::Some { key, allowed } => {
+                let taken = self.0.entry(key).or_default();
+                (*taken < allowed)
+                    .then(|| *taken = taken.saturating_add(1))
+                    .ok_or(EvictionBlocker::Later)
+            }
+        }
+    }
+}
+
+/// What the eviction of a pod is charged to.
+enum Budget<'a> {
+    None,
+    Some { key: &'a ObjectKey, allowed: i32 },
+    Several,
+}
+
+fn budget<'a>(world: &'a Cache, pod: &Pod) -> Budget<'a> {
+    // It is missed by nobody.
+    if pod.phase != Phase::Running {
+        return Budget::None;
+    }
+    let labels = &pod.likeness.labels;
+    let selects = |budget: &PodDisruptionBudget| {
+        let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+        selector.is_some_and(|selector| selector::selects(selector, Some(labels)))
+    };
+    let all = world.selecting::<PodDisruptionBudget>(&pod.key.namespace, labels);
+    let mut all = all.filter(|(_, budget)| selects(budget));
+    let Some((key, budget)) = all.next() else { return Budget::None };
+    if all.next().is_some() {
+        return Budget::Several;
+    }
+    let status = budget.status.clone().unwrap_or_default();
+    let (healthy, desired) = (status.current_healthy, status.desired_healthy);
+    let policy =
+        budget.spec.as_ref().and_then(|spec| spec.unhealthy_pod_eviction_policy.as_deref());
+    let enough = healthy >= desired && desired.unwrap_or_default() > 0;
+    if !pod.ready() && (policy == Some("AlwaysAllow") || enough) {
+        return Budget::None;
+    }
+    let is_counted = status.observed_generation >= budget.metadata.generation;
+    let allowed = status.disruptions_allowed.filter(|_| is_counted).unwrap_or_default();
+    Budget::Some { key, allowed }
+}

@@ -1,0 +1,220 @@
+//! The garbage collector: what happens to an object when its owners go.
+//!
+//! Each object is looked at by itself. Its owners are *solid* (there, and not waiting for it), *waiting* (being deleted in the
+//! foreground) or *gone* (no object with that uid where the reference can point). It keeps its life to one solid owner:
+//!
+//! ```text
+//!   some solid ───────────────────────► references to the others are taken away
+//!   none solid, some waiting ─────────► deleted; in the foreground if it has dependents of its own
+//!   none solid, none waiting ─────────► deleted, as its own finalizers ask
+//!   being deleted, finalizer orphan ──► references of its dependents are taken away, then the finalizer
+//!   being deleted, foreground ────────► when no blocking dependent is left, the finalizer is taken away
+//! ```
+//!
+//! Objects that own each other in a circle would wait for each other for ever. Where all of them wait, nobody has to.
+//!
+//! The world holds every object, so a uid that it does not know is gone: a dependent that is visible was written after its
+//! owner. All resources count, also those that nothing else here knows. Only what another API server keeps is not in the world: such
+//! an owner is taken for solid while that server is registered.
+
+use std::collections::BTreeSet;
+
+use podium_types::k8s::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use podium_types::kinds::apiregistration::api_service;
+use podium_types::{Now, ObjectKey, Propagation, Step};
+use serde_json::json;
+
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::object::{Object, OwnerReference};
+use crate::plan::Plan;
+use crate::workload::ownership::replace_references;
+
+/// The finalizer of a deletion in the foreground.
+pub const FOREGROUND: &str = "foregroundDeletion";
+/// The finalizer of a deletion that leaves the dependents.
+pub const ORPHAN: &str = "orphan";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct GarbageCollector;
+
+impl Controller for GarbageCollector {
+    fn name(&self) -> &'static str {
+        "generic-garbage-collector"
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        if change.before.as_ref().map(stakes) == change.after.as_ref().map(stakes) {
+            return Vec::new();
+        }
+        let mut keys = Vec::new();
+        if change.after.as_ref().is_some_and(|object| concerns(world, object)) {
+            keys.push((*change.key).clone());
+        }
+        if upholds(change.before.as_ref()) != upholds(change.after.as_ref()) {
+            for side in change.sides().filter(|side| !side.uid().is_empty()) {
+                if world.by_uid(side.uid()).is_none_or(Object::terminating) {
+                    keys.extend(world.dependents(side.uid()).map(|object| (*object.key).clone()));
+                }
+            }
+        }
+        for side in change.sides() {
+            let owners = side.metadata.owners.iter().filter_map(|owner| world.by_uid(&owner.uid));
+            keys.extend(owners.filter(|o| o.terminating()).map(|o| (*o.key).clone()));
+        }
+        keys.sort();
+        keys.dedup();
+        keys
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let Some(object) = world.object(key) else { return Plan::nothing() };
+        let steps = if object.metadata.has_finalizer(ORPHAN) && object.terminating() {
+            orphan(world, object)
+        } else if object.metadata.has_finalizer(FOREGROUND) && object.terminating() {
+            finish_foreground(world, object)
+        } else if object.terminating() {
+            Vec::new()
+        } else {
+            collect(world, object)
+        };
+        Plan::of(steps)
+    }
+}
+
+/// What of an object matters here. Most changes are of its status, and leave it alone.
+fn stakes(object: &Object) -> (&str, &[OwnerReference], &[String], bool) {
+    let metadata = &object.metadata;
+    (object.uid(), &metadata.owners, &metadata.finalizers, metadata.terminating)
+}
+
+/// Whether there may be something to do about an object. Of most there is not: all their owners are there.
+fn concerns(world: &Cache, object: &Object) -> bool {
+    let metadata = &object.metadata;
+    if object.terminating() {
+        return metadata.has_finalizer(ORPHAN) || metadata.has_finalizer(FOREGROUND);
+    }
+    let stands = |reference| owner(world, object, reference).is_some_and(|owner| !waits(owner));
+    !metadata.owners.iter().all(stands)
+}
+
+/// Whether an object is being deleted in the foreground.
+fn waits(object: &Object) -> bool {
+    object.terminating() && object.metadata.has_finalizer(FOREGROUND)
+}
+
+/// What its dependents' lives depend on: whether it is there, is being deleted, and in the foreground.
+fn upholds(object: Option<&Object>) -> Option<(bool, bool)> {
+    object.map(|object| (object.terminating(), waits(object)))
+}
+
+/// The object that a reference of `object` points to. Namespaced owners are in the namespace of what they own.
+fn owner<'a>(world: &'a Cache, object: &Object, reference: &OwnerReference) -> Option<&'a Object> {
+    let owner = world.by_uid(&reference.uid)?;
+    let reachable = owner.key.namespace.is_empty() || owner.key.namespace == object.key.namespace;
+    reachable.then_some(owner)
+}
+
+/// Whether a reference is to an object of another API server.
+fn is_kept_elsewhere(world: &Cache, reference: &OwnerReference) -> bool {
+    let Some((group, version)) = reference.api_version.split_once('/') else { return false };
+    let registered = world.get::<APIService>(&api_service::key(group, version));
+    registered.and_then(|it| it.spec.as_ref()).is_some_and(|spec| spec.service.is_some())
+}
+
+fn collect(world: &Cache, object: &Object) -> Vec<Step> {
+    let references = &object.metadata.owners;
+    if references.is_empty() {
+        return Vec::new();
+    }
+    let (mut solid, mut waiting) = (Vec::new(), 0_usize);
+    for reference in references.iter() {
+        match owner(world, object, reference) {
+            Some(owner) if waits(owner) => waiting += 1,
+            Some(_) => solid.push(reference.clone()),
+            None if is_kept_elsewhere(world, reference) => solid.push(reference.clone()),
+            None => {}
+        }
+    }
+    if solid.len() == references.len() {
+        return Vec::new();
+    }
+    if !solid.is_empty() {
+        return vec![replace_references(&object.key, object.revision, &object.metadata, solid)];
+    }
+    let has_dependents = world.dependents(object.uid()).next().is_some();
+    let propagation = if waiting > 0 && has_dependents || object.metadata.has_finalizer(FOREGROUND)
+    {
+        Propagation::Foreground
+    } else if object.metadata.has_finalizer(ORPHAN) {
+        Propagation::Orphan
+    } else {
+        Propagation::Background
+    };
+    vec![Step::Delete {
+        key: (*object.key).clone(),
+        uid: object.uid().to_owned(),
+        grace_seconds: None,
+        propagation,
+    }]
+}
+
+/// Takes the references of all dependents away; the finalizer follows when none is left.
+fn orphan(world: &Cache, object: &Object) -> Vec<Step> {
+    let steps: Vec<Step> = world
+        .dependents(object.uid())
+        .map(|dependent| {
+            let references = dependent.metadata.owners.iter();
+            let others = references.filter(|owner| *owner.uid != *object.uid()).cloned().collect();
+            replace_references(&dependent.key, dependent.revision, &dependent.metadata, others)
+        })
+        .collect();
+    if steps.is_empty() { vec![remove_finalizer(object, ORPHAN)] } else { steps }
+}
+
+fn finish_foreground(world: &Cache, object: &Object) -> Vec<Step> {
+    if blocking(world, object).next().is_some() && !waits_for_itself(world, object) {
+        return Vec::new();
+    }
+    vec![remove_finalizer(object, FOREGROUND)]
+}
+
+/// The dependents that have to go before an object that is being deleted in the foreground.
+fn blocking<'a>(world: &'a Cache, object: &'a Object) -> impl Iterator<Item = &'a Object> {
+    let blocks = |dependent: &&Object| {
+        let references = dependent.metadata.owners.iter();
+        references
+            .filter(|owner| *owner.uid == *object.uid())
+            .any(|owner| owner.block_owner_deletion == Some(true))
+    };
+    world.dependents(object.uid()).filter(blocks)
+}
+
+/// Whether an object is in a circle, and neither in the circle nor below it is anything that can go first.
+fn waits_for_itself(world: &Cache, object: &Object) -> bool {
+    let (mut seen, mut ahead) = (BTreeSet::new(), vec![object]);
+    while let Some(next) = ahead.pop() {
+        let mut first = true;
+        for dependent in blocking(world, next) {
+            if !waits(dependent) {
+                return false;
+            }
+            if seen.insert(dependent.uid()) {
+                ahead.push(dependent);
+            }
+            first = false;
+        }
+        if first {
+            return false;
+        }
+    }
+    seen.contains(object.uid())
+}
+
+pub(crate) fn remove_finalizer(object: &Object, finalizer: &str) -> Step {
+    let left = object.metadata.finalizers.iter().filter(|present| *present != finalizer);
+    let left: Vec<&String> = left.collect();
+    let left = if left.is_empty() { None } else { Some(left) };
+    object.patch(None, json!({"metadata": {"finalizers": left}}))
+}

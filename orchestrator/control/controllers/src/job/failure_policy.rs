@@ -1,0 +1,113 @@
+//! What the end of a pod means to its Job: the pod failure policy (KEP-3329) and the replacement policy (KEP-3939).
+
+use jiff::Timestamp;
+use podium_types::k8s::api::batch::v1::{JobSpec, PodFailurePolicyRule};
+
+use super::finalizer::is_tracked;
+use crate::pod::{Exit, Phase, Pod};
+use crate::workload::counts::size;
+
+/// The label and annotation that say which index a pod works on.
+pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
+
+/// A pod of a Job.
+pub(super) struct JobPod<'a> {
+    pub(super) pod: &'a Pod,
+    /// `None` if the Job has no indexes, or this one no more.
+    pub(super) index: Option<u32>,
+    /// `None` while that is open.
+    pub(super) outcome: Option<Outcome>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Success,
+    /// It failed, and that is not held against the Job.
+    Excused,
+    /// It failed, and costs a try.
+    Failure,
+    /// It failed, and so would every other of its index.
+    FailsIndex,
+    /// It failed, and so would every other; in words.
+    FailsJob(String),
+}
+
+/// How many indexes a Job has, if it has such.
+pub(super) fn indexes(spec: &JobSpec) -> Option<u32> {
+    let is_indexed = spec.completion_mode.as_deref() == Some("Indexed");
+    u32::try_from(size(spec.completions)).ok().filter(|_| is_indexed)
+}
+
+impl<'a> JobPod<'a> {
+    pub(super) fn of(pod: &'a Pod, spec: &JobSpec) -> Self {
+        let index = pod.label(INDEX).and_then(|index| index.parse().ok());
+        let index = index.filter(|index| indexes(spec).is_some_and(|end| *index < end));
+        let mut worker = Self { pod, index, outcome: None };
+        let is_awaited = spec.pod_replacement_policy.as_deref() == Some("Failed");
+        worker.outcome = match pod.phase {
+            Phase::Succeeded => Some(Outcome::Success),
+            _ if pod.active() || (worker.is_ending() && is_awaited) => None,
+            // It was sent away, or has been counted.
+            _ if pod.terminating() && !is_tracked(pod) => Some(Outcome::Excused),
+            _ => Some(judge(pod, spec)),
+        };
+        worker
+    }
+
+    /// It is deleted, and may still run.
+    pub(super) fn is_ending(&self) -> bool {
+        let pod = self.pod;
+        pod.terminating() && !pod.finished() && pod.metadata.grace_seconds != Some(0)
+    }
+
+    pub(super) fn costs_a_try(&self) -> bool {
+        matches!(self.outcome, Some(Outcome::Failure | Outcome::FailsIndex | Outcome::FailsJob(_)))
+    }
+
+    /// How many tries its index has lost, with this one.
+    pub(super) fn failures(&self) -> u32 {
+        self.pod.record.failures_before.saturating_add(self.costs_a_try().into())
+    }
+
+    /// When its last container ended; if none did, when it was made.
+    pub(super) fn ended(&self) -> Timestamp {
+        let ends = self.pod.record.exits.iter().filter_map(|exit| exit.at);
+        ends.max().unwrap_or(self.pod.metadata.created)
+    }
+}
+
+/// The first rule that fits decides.
+fn judge(pod: &Pod, spec: &JobSpec) -> Outcome {
+    let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
+    let found = rules.enumerate().find_map(|(place, rule)| {
+        let what = by_code(pod, rule).or_else(|| by_condition(pod, rule))?;
+        Some(match rule.action.as_str() {
+            "Ignore" => Outcome::Excused,
+            "FailIndex" => Outcome::FailsIndex,
+            "FailJob" => {
+                Outcome::FailsJob(format!("{what} matching FailJob rule at index {place}"))
+            }
+            _ => Outcome::Failure,
+        })
+    });
+    found.unwrap_or(Outcome::Failure)
+}
+
+fn by_code(pod: &Pod, rule: &PodFailurePolicyRule) -> Option<String> {
+    let codes = rule.on_exit_codes.as_ref()?;
+    let Exit { container, code, .. } = pod.record.exits.iter().find(|exit| {
+        exit.code != 0
+            && codes.container_name.as_ref().is_none_or(|name| *name == exit.container)
+            && codes.values.contains(&exit.code) == (codes.operator == "In")
+    })?;
+    let (namespace, name) = (&pod.key.namespace, &pod.key.name);
+    Some(format!("Container {container} for pod {namespace}/{name} failed with exit code {code}"))
+}
+
+fn by_condition(pod: &Pod, rule: &PodFailurePolicyRule) -> Option<String> {
+    let patterns = rule.on_pod_conditions.as_ref()?;
+    let condition = pod.conditions().into_iter().find(|has| {
+        patterns.iter().any(|it| it.type_ == has.type_ && it.status.as_ref() == Some(&has.status))
+    })?;
+    Some(format!("Pod {}/{} has condition {}", pod.key.namespace, pod.key.name, condition.type_))
+}

@@ -1,0 +1,158 @@
+//! Counting each pod of a Job once, though pod and Job cannot be written together (KEP-2307).
+//!
+//! ```text
+//!   the pod has ended, and a finalizer keeps it
+//!     1. its uid goes into status.uncountedTerminatedPods, its index among those that are done
+//!     2. when that is stored, the finalizer goes
+//!     3. when that is stored, the uid becomes a number
+//! ```
+//!
+//! How often an index has failed stands in its latest pod alone, which is therefore kept until there is a later one. So is one
+//! that the next has to wait after, until that is over.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_types::k8s::api::batch::v1::{JobSpec, JobStatus, UncountedTerminatedPods};
+use podium_types::kinds::batch::job::Indexes;
+
+use super::JobSync;
+use super::failure_policy::{JobPod, Outcome, indexes};
+use super::finalizer::{is_tracked, track};
+use crate::plan::Plan;
+use crate::planted_bugs::{self, Bug};
+use crate::workload::counts::{nonzero, size};
+use crate::workload::pods::BURST;
+
+/// All that is known of a Job's pods, stored or not.
+pub(super) struct PodTracker<'a> {
+    successes: TerminatedPods<'a>,
+    failures: TerminatedPods<'a>,
+    pub(super) completed: Indexes,
+    pub(super) given_up: Indexes,
+    /// The latest pod of each index, where indexes have tries of their own.
+    pub(super) latest: BTreeMap<u32, &'a JobPod<'a>>,
+}
+
+/// Pods that have ended in one way.
+struct TerminatedPods<'a> {
+    counted: usize,
+    /// Uids that are stored, and those that are about to be.
+    listed: BTreeSet<&'a str>,
+    /// Those for which the list has no room yet.
+    waiting: usize,
+}
+
+impl<'a> TerminatedPods<'a> {
+    fn of(counted: Option<i32>, uids: Option<&'a Vec<String>>, tracked: &BTreeSet<&str>) -> Self {
+        let uids = uids.into_iter().flatten().map(String::as_str);
+        let (listed, released): (BTreeSet<_>, _) = uids.partition(|uid| tracked.contains(uid));
+        Self { counted: size(counted) + released.len(), listed, waiting: 0 }
+    }
+
+    fn enter(&mut self, uid: &'a str) {
+        if self.listed.len() < BURST {
+            self.listed.insert(uid);
+        } else {
+            self.waiting += 1;
+        }
+    }
+
+    fn total(&self) -> usize {
+        self.counted + self.listed.len() + self.waiting
+    }
+
+    fn uids(&self) -> Option<Vec<String>> {
+        let uids = self.listed.iter().map(|uid| (*uid).to_owned());
+        (!self.listed.is_empty()).then(|| uids.collect())
+    }
+}
+
+impl<'a> PodTracker<'a> {
+    /// Enters what has ended, and has the plan let go of what is on record. `decided`: no pod will be made any more.
+    pub(super) fn of(batch: &'a JobSync<'a>, decided: bool, plan: &mut Plan) -> Self {
+        let mut ledger = Self::stored(batch);
+        let closed = ledger.completed.union(&ledger.given_up);
+        let ended = batch.workers.iter().filter(|it| is_tracked(it.pod) && it.outcome.is_some());
+        for worker in ended {
+            let uid = &*worker.pod.metadata.uid;
+            let is_listed =
+                ledger.successes.listed.contains(uid) || ledger.failures.listed.contains(uid);
+            let open = worker.index.filter(|index| !closed.contains(*index));
+            let latest = open.and_then(|index| ledger.latest.get(&index));
+            let is_needed = !decided && latest.is_some_and(|it| it.pod.key == worker.pod.key);
+            let is_news = !is_listed && worker.outcome != Some(Outcome::Excused);
+            if is_news && !planted_bugs::active(Bug::ReleaseUncounted) {
+                ledger.enter(worker, batch.spec);
+            } else if !is_needed && (decided || !batch.holds_up(worker, &ledger, plan)) {
+                plan.push(track(worker.pod, false));
+            }
+        }
+        ledger
+    }
+
+    fn stored(batch: &'a JobSync<'a>) -> Self {
+        let (status, end) = (&batch.stored, indexes(batch.spec).unwrap_or_default());
+        let read = |text: &Option<String>| {
+            text.as_deref().and_then(Indexes::parse).unwrap_or_default().below(end)
+        };
+        let tracked = batch.workers.iter().filter(|worker| is_tracked(worker.pod));
+        let tracked = tracked.map(|worker| &*worker.pod.metadata.uid).collect();
+        let lists = status.uncounted_terminated_pods.as_ref();
+        let has_own_tries = batch.spec.backoff_limit_per_index.is_some();
+        let mut workers: Vec<_> = batch.workers.iter().filter(|_| has_own_tries).collect();
+        workers.sort_by_key(|it| (it.failures(), it.outcome.is_none(), it.pod.metadata.created));
+        Self {
+            successes: TerminatedPods::of(
+                status.succeeded,
+                lists.and_then(|it| it.succeeded.as_ref()),
+                &tracked,
+            ),
+            failures: TerminatedPods::of(
+                status.failed,
+                lists.and_then(|it| it.failed.as_ref()),
+                &tracked,
+            ),
+            completed: read(&status.completed_indexes),
+            given_up: read(&status.failed_indexes),
+            latest: workers.into_iter().filter_map(|it| Some((it.index?, it))).collect(),
+        }
+    }
+
+    fn enter(&mut self, worker: &JobPod<'a>, spec: &JobSpec) {
+        let is_open = |it: &u32| !self.completed.contains(*it) && !self.given_up.contains(*it);
+        let index = worker.index.filter(is_open);
+        if worker.outcome == Some(Outcome::Success) {
+            self.successes.enter(&worker.pod.metadata.uid);
+            index.into_iter().for_each(|index| self.completed.insert(index));
+            return;
+        }
+        self.failures.enter(&worker.pod.metadata.uid);
+        let limit = spec.backoff_limit_per_index.map_or(i64::MAX, i64::from);
+        if worker.outcome == Some(Outcome::FailsIndex) || i64::from(worker.failures()) > limit {
+            index.into_iter().for_each(|index| self.given_up.insert(index));
+        }
+    }
+
+    pub(super) fn succeeded(&self, spec: &JobSpec) -> usize {
+        if indexes(spec).is_some() { self.completed.count() } else { self.successes.total() }
+    }
+
+    pub(super) fn failed(&self) -> usize {
+        self.failures.total()
+    }
+
+    /// Every pod that has ended is a number.
+    pub(super) fn is_settled(&self) -> bool {
+        self.successes.listed.is_empty() && self.failures.listed.is_empty()
+    }
+
+    pub(super) fn write(&self, spec: &JobSpec, status: &mut JobStatus) {
+        let (succeeded, failed) = (self.successes.uids(), self.failures.uids());
+        status.uncounted_terminated_pods = Some(UncountedTerminatedPods { succeeded, failed });
+        status.failed = nonzero(self.failures.counted);
+        status.succeeded =
+            nonzero(indexes(spec).map_or(self.successes.counted, |_| self.completed.count()));
+        status.completed_indexes = Some(self.completed.to_string()).filter(|text| !text.is_empty());
+        status.failed_indexes = spec.backoff_limit_per_index.map(|_| self.given_up.to_string());
+    }
+}

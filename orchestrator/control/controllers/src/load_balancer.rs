@@ -1,0 +1,84 @@
+//! Load balancers without a product: addresses of pools are given to Services and to the API, and nodes are chosen to announce them.
+//!
+//! ```text
+//!  AddressPool ─┐  Giver                       Announcers
+//!  Service ─────┴─────────► Announcement ◄───────────────── Nodes and their offers, EndpointSlices
+//!     ▲                          │ spec.nodes
+//!     └── status.loadBalancer ◄──┴──► those nodes answer ARP and NDP, or tell routers
+//! ```
+//!
+//! # Invariants
+//!
+//! - An address is given once: its Announcement is made before a Service shows it, and deleted when none does any more.
+//! - An address stays while its pool has it and its Service asks for no other. Selectors of a pool count when it is given.
+//! - A Service that no pool is for is not written to: it may be a cloud's.
+
+mod allocator;
+mod announcers;
+mod pools;
+mod request;
+mod status;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use podium_types::k8s::api::core::v1::Service;
+use podium_types::kinds::podium::address_pool::AddressPool;
+use podium_types::kinds::podium::announcement::{AnnouncedService, Announcement};
+use podium_types::{ObjectKey, restore_hold};
+
+use crate::cache::{Cache, Change};
+use crate::object::Typed;
+
+pub use allocator::AddressAllocator;
+pub use announcers::Announcers;
+pub use status::PoolStatusController;
+
+const COMPONENT: &str = "balancer";
+
+/// The pool that has an address, with its name. Of two that were made at the same moment, the first.
+fn pool_of(world: &Cache, address: IpAddr) -> Option<(&str, &AddressPool)> {
+    let mut pools = world.all::<AddressPool>();
+    pools.find(|(_, pool)| pool.spec.contains(address)).map(|(key, pool)| (&*key.name, &**pool))
+}
+
+fn key_of(service: &AnnouncedService) -> ObjectKey {
+    ObjectKey::new(Service::RESOURCE, service.namespace.clone(), service.name.clone())
+}
+
+/// What is given to a Service of this name; to the API for `None`.
+fn given_to<'a>(
+    world: &'a Cache,
+    service: Option<&'a ObjectKey>,
+) -> impl Iterator<Item = (&'a Arc<ObjectKey>, &'a Arc<Announcement>)> {
+    let wanted = service.map(|key| (&key.namespace, &key.name));
+    world.all::<Announcement>().filter(move |(_, given)| {
+        given.spec.service.as_ref().map(|it| (&it.namespace, &it.name)) == wanted
+    })
+}
+
+fn keys<T: Typed + 'static>(world: &Cache) -> Vec<ObjectKey> {
+    world.all::<T>().map(|(key, _)| (**key).clone()).collect()
+}
+
+/// Whether a pool has come or gone, or says something else.
+fn is_other_pool(change: &Change) -> bool {
+    change.before::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
+        != change.after::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
+}
+
+/// Whether a restore hold keeps all nodes from announcing the pool's addresses.
+fn is_on_hold(pool: &AddressPool) -> bool {
+    pool.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(restore_hold::LABEL))
+}
+
+fn is_balanced(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
+}
+
+/// The addresses in a Service's status; `None` for an entry that has only a name.
+fn shown(service: &Service) -> impl Iterator<Item = Option<IpAddr>> {
+    let balancer = service.status.iter().flat_map(|status| &status.load_balancer);
+    let entries = balancer.flat_map(|balancer| balancer.ingress.iter().flatten());
+    entries.map(|entry| entry.ip.as_ref()?.parse().ok())
+}

@@ -1,0 +1,253 @@
+//! Chooses the nodes that announce an address.
+//!
+//! A node is fit if it is not taken for dead, its pool selects it, it offers a link in the address's network or a session of its family,
+//! and, under `externalTrafficPolicy: Local`, it has an endpoint. Who is fit stays, unless another is of a better [`Rank`]: each move
+//! breaks connections.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::net::IpAddr;
+
+use podium_types::k8s::api::core::v1::{Node, Service};
+use podium_types::k8s::api::discovery::v1::EndpointSlice;
+use podium_types::kinds::podium::address_pool::{AddressPool, AddressRange, AnnounceMode};
+use podium_types::kinds::podium::announcement::{
+    AnnounceCapabilities, Announcement, AnnouncementSpec, OFFER,
+};
+use podium_types::kinds::podium::bgp_peer::BgpPeer;
+use podium_types::{EventRecord, Machine, Now, ObjectKey, Severity};
+use serde_json::json;
+
+use super::request::Family;
+use super::{COMPONENT, given_to, is_balanced, is_on_hold, is_other_pool, key_of, keys, pool_of};
+use crate::cache::{Cache, Change, SERVICE_NAME};
+use crate::controller::Controller;
+use crate::node_lifecycle::{condition, taint};
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::planted_bugs::{self, Bug};
+use crate::selector::selects;
+
+/// Kubernetes' label for nodes that no balancer shall lead to.
+const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// Routers spread packets over no more ways than this.
+const ROUTES_MAX: usize = 32;
+
+/// See the module.
+#[derive(Debug, Clone, Default)]
+pub struct Announcers {
+    /// The node that leads. Its death is noticed an election later than another's, so it is chosen last.
+    pub leader: String,
+}
+
+/// What speaks against a node that is fit, the worst first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    endpoints_end: bool,
+    cordoned: bool,
+    /// It would only pass the API's connections on.
+    has_no_api: bool,
+}
+
+impl Controller for Announcers {
+    fn name(&self) -> &'static str {
+        "announcement-controller"
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let of = |service: Option<&ObjectKey>| {
+            given_to(world, service).map(|(key, _)| (**key).clone()).collect::<Vec<_>>()
+        };
+        let votes = |it: Option<&std::sync::Arc<Machine>>| it.is_some_and(|it| is_voter(it));
+        let address = |it: Option<&std::sync::Arc<BgpPeer>>| it.and_then(|it| it.spec.address);
+        if change.key.resource == Announcement::RESOURCE {
+            vec![(*change.key).clone()]
+        } else if change.sides_of::<Service>().any(|it| is_balanced(it)) {
+            of(Some(&change.key))
+        } else if change.key.resource == EndpointSlice::RESOURCE {
+            let names = change.sides().filter_map(|it| it.metadata.labels.get(SERVICE_NAME));
+            let key = |name| ObjectKey::new(Service::RESOURCE, change.key.namespace.clone(), name);
+            let services = names.cloned().map(key);
+            let local =
+                services.filter(|key| world.get::<Service>(key).is_some_and(|it| is_local(it)));
+            local.flat_map(|key| of(Some(&key))).collect()
+        } else if votes(change.before()) != votes(change.after()) {
+            of(None)
+        } else if is_other_pool(change)
+            || is_other_node(change)
+            || address(change.before()) != address(change.after())
+        {
+            keys::<Announcement>(world)
+        } else {
+            Vec::new()
+        }
+    }
+
+    fn keeps_alive(&self) -> bool {
+        true
+    }
+
+    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
+        world.nodes().count()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let mut plan = Plan::nothing();
+        let Some((object, given)) = world.whole::<Announcement>(key) else { return plan };
+        let Some(address) = given.address() else { return plan };
+        // It is about to be taken back.
+        let Some((name, pool)) = pool_of(world, address) else { return plan };
+        let spec = AnnouncementSpec {
+            pool: name.to_owned(),
+            service: given.spec.service.clone(),
+            announce: pool.spec.announce,
+            communities: pool.spec.communities.clone(),
+            nodes: self.choose(world, pool, address, &given.spec),
+        };
+        if spec == given.spec {
+            return plan;
+        }
+        let step = object.patch(None, json!({"spec": spec}));
+        match notice(world, address, &spec).filter(|_| spec.nodes != given.spec.nodes) {
+            Some(notice) => plan.push_told(step, notice),
+            None => plan.steps.push(step),
+        }
+        plan
+    }
+}
+
+impl Announcers {
+    fn choose(
+        &self,
+        world: &Cache,
+        pool: &AddressPool,
+        address: IpAddr,
+        given: &AnnouncementSpec,
+    ) -> Vec<String> {
+        if is_on_hold(pool) {
+            return Vec::new();
+        }
+        if planted_bugs::active(Bug::KeepUnfitAnnouncer) && !given.nodes.is_empty() {
+            return given.nodes.clone();
+        }
+        let endpoints =
+            given.service.as_ref().and_then(|it| endpoints(world, &key_of(it), address));
+        let most = if pool.spec.announce == AnnounceMode::Link { 1 } else { ROUTES_MAX };
+        let text = address.to_string();
+        // What a node offers is text to be parsed, so that is asked last, and only until enough are found.
+        let best_of = |names: &mut dyn Iterator<Item = &str>| {
+            let mut in_line = BinaryHeap::new();
+            for name in names {
+                let ready = endpoints.as_ref().map_or(Some(true), |it| it.get(name).copied());
+                let Some((ready, node)) = ready.zip(world.node(name)) else { continue };
+                let is_new = given.nodes.iter().all(|it| it != name);
+                // One that is silent as most are, or starts anew, is given nothing, and loses nothing.
+                if is_new && !condition::is(node, "Ready", "True") {
+                    continue;
+                }
+                let votes = || world.named::<Machine>("", name).is_some_and(|it| is_voter(it));
+                let has_no_api = given.service.is_none() && !votes();
+                let rank = Rank { endpoints_end: !ready, cordoned: is_cordoned(node), has_no_api };
+                in_line.push(Reverse((rank, is_new, name == self.leader, lot(&text, name), name)));
+            }
+            let in_turn = std::iter::from_fn(|| in_line.pop());
+            let fit = in_turn.map(|Reverse((rank, .., name))| (rank, name));
+            let fit = fit.filter(|(_, name)| {
+                world.node(name).is_some_and(|it| can(world, pool, address, it))
+            });
+            fit.take(most).map(|(rank, name)| (rank, name.to_owned())).collect::<Vec<_>>()
+        };
+        let present: BTreeSet<&str> = given.nodes.iter().map(String::as_str).collect();
+        let mut fit = best_of(&mut present.into_iter());
+        // Nobody can be better than those who have it and against whom nothing speaks.
+        if fit.len() < most || fit.iter().any(|(rank, _)| *rank != Rank::default()) {
+            fit = best_of(&mut world.nodes().all().map(|(_, book)| &*book.name));
+        }
+        let best = fit.iter().filter(|(rank, _)| *rank == fit[0].0);
+        let mut names: Vec<String> = best.map(|(_, name)| name.clone()).collect();
+        names.sort();
+        names
+    }
+}
+
+/// Whether a node can draw the packets of an address, and may.
+fn can(world: &Cache, pool: &AddressPool, address: IpAddr, node: &Node) -> bool {
+    let labels = node.metadata.labels.as_ref();
+    let reaches = |offer: AnnounceCapabilities| match pool.spec.announce {
+        AnnounceMode::Link => offer
+            .networks
+            .iter()
+            .filter_map(|it| AddressRange::network(it))
+            .any(|it| it.contains(address)),
+        AnnounceMode::Bgp => offer.sessions.iter().any(|(peer, failure)| {
+            let router = world.named::<BgpPeer>("", peer).and_then(|it| it.spec.address);
+            failure.is_none() && router.map(Family::of) == Some(Family::of(address))
+        }),
+    };
+    !taint::is_dead(node)
+        && labels.is_none_or(|labels| !labels.contains_key(EXCLUDED))
+        && selects(&pool.spec.node_selector, labels)
+        && AnnounceCapabilities::of(&node.metadata).is_some_and(reaches)
+}
+
+/// The nodes that have an endpoint which serves, and whether one of them is ready; `None` if it does not matter where they are.
+fn endpoints<'a>(
+    world: &'a Cache,
+    service: &ObjectKey,
+    address: IpAddr,
+) -> Option<BTreeMap<&'a str, bool>> {
+    world.get::<Service>(service).filter(|it| is_local(it))?;
+    let mut nodes = BTreeMap::new();
+    for object in world.slices_of(&service.namespace, &service.name) {
+        let slice = world.get::<EndpointSlice>(&object.key);
+        let slice = slice.filter(|it| it.address_type == Family::of(address).name());
+        for endpoint in slice.into_iter().flat_map(|it| it.endpoints.iter().flatten()) {
+            let conditions = endpoint.conditions.clone().unwrap_or_default();
+            let ready = conditions.ready != Some(false);
+            let ends = conditions.serving == Some(true) && conditions.terminating == Some(true);
+            if let Some(node) = endpoint.node_name.as_deref().filter(|_| ready || ends) {
+                *nodes.entry(node).or_default() |= ready;
+            }
+        }
+    }
+    Some(nodes)
+}
+
+/// Spreads addresses over nodes without counting them, so that all of a dead node can move at once.
+fn lot(address: &str, node: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (address, node).hash(&mut hasher);
+    hasher.finish()
+}
+
+fn notice(world: &Cache, address: IpAddr, spec: &AnnouncementSpec) -> Option<EventRecord> {
+    let service = world.object(&key_of(spec.service.as_ref()?))?;
+    let (severity, reason, who) = match spec.nodes.as_slice() {
+        [] => (Severity::Warning, "NotAnnounced", "no node".to_owned()),
+        nodes => (Severity::Normal, "Announced", nodes.join(", ")),
+    };
+    Some(service.notice(COMPONENT, severity, reason, format!("{address} is announced by {who}")))
+}
+
+/// Whether a node that offers something, or did, is fit for other addresses than before.
+pub(super) fn is_other_node(change: &Change) -> bool {
+    let facts = |node: &std::sync::Arc<Node>| {
+        let offer = node.metadata.annotations.as_ref()?.get(OFFER)?.clone();
+        let state = [taint::is_dead(node), is_cordoned(node), condition::is(node, "Ready", "True")];
+        Some((offer, node.metadata.labels.clone(), state))
+    };
+    change.before().and_then(facts) != change.after().and_then(facts)
+}
+
+fn is_local(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|it| it.external_traffic_policy.as_deref() == Some("Local"))
+}
+
+fn is_cordoned(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
+}
+
+fn is_voter(machine: &Machine) -> bool {
+    machine.status.as_ref().is_some_and(|status| status.voter == Some(true))
+}

@@ -1,0 +1,82 @@
+//! Which address a Service gets, or why none. No word here names another Service: its namespace may be another tenant's.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use podium_types::ObjectKey;
+use podium_types::k8s::api::core::v1::{Node, Service};
+use podium_types::kinds::podium::address_pool::{AddressPool, AddressRange};
+use podium_types::kinds::podium::announcement::Announcement;
+
+use super::request::{AddressRequest, Family};
+use super::{pool_of, shown};
+use crate::cache::Cache;
+
+/// Why there is no address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct AllocationFailure {
+    /// In one word.
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
+
+/// The reason if no pool has addresses of a family for a Service.
+pub(super) const NO_POOL: &str = "NoPool";
+/// The reason if what a Service names cannot be had.
+pub(super) const NOT_AVAILABLE: &str = "AddressNotAvailable";
+
+/// The addresses that nodes have.
+pub(super) fn of_nodes(world: &Cache) -> impl Iterator<Item = IpAddr> {
+    let statuses = world.all::<Node>().flat_map(|(_, node)| &node.status);
+    let addresses = statuses.flat_map(|status| status.addresses.iter().flatten());
+    addresses.filter_map(|it| it.address.parse().ok())
+}
+
+/// The address of this family for the Service at `key`.
+pub(super) fn choose(
+    world: &Cache,
+    key: &ObjectKey,
+    wish: &AddressRequest<'_>,
+    family: Family,
+) -> Result<IpAddr, AllocationFailure> {
+    let lack = |reason, message| AllocationFailure { reason, message };
+    if let Some(address) = wish.address(family) {
+        let why = match pool_of(world, address) {
+            None => "is in no AddressPool".to_owned(),
+            Some((name, _)) if wish.pool.is_some_and(|it| it != name) => {
+                "is not in the AddressPool that is named".to_owned()
+            }
+            Some((name, pool)) if !wish.is_let_into(pool) => {
+                format!("is in the AddressPool {name}, which does not select this Service")
+            }
+            Some(_) if taken(world, key).contains(&address) => "is in use".to_owned(),
+            Some(_) => return Ok(address),
+        };
+        return Err(lack(NOT_AVAILABLE, format!("{address} {why}")));
+    }
+    let (pools, kind) = (wish.pools(world, family), family.name());
+    let which = wish.pool.map(|name| format!(" named {name}")).unwrap_or_default();
+    if pools.is_empty() {
+        return Err(lack(NO_POOL, format!("no AddressPool{which} has {kind} addresses for it")));
+    }
+    let spans = pools.iter().flat_map(|pool| pool.spec.spans());
+    let spans: Vec<AddressRange> =
+        spans.filter(|span| Family::of(span.first()) == family).collect();
+    // What it shows already, as after a move from another balancer, is what its clients know.
+    let known = world.get::<Service>(key).into_iter().flat_map(|it| shown(it)).flatten();
+    let known = known.filter(|address| spans.iter().any(|span| span.contains(*address)));
+    let taken = taken(world, key);
+    let mut all = known.chain(spans.iter().flat_map(|span| span.addresses()));
+    all.find(|address| !taken.contains(address)).ok_or_else(|| {
+        lack("PoolExhausted", format!("all {kind} addresses that pools have for it are in use"))
+    })
+}
+
+/// What is given, kept for the API, a node's, or shown by another Service than that at `key`.
+fn taken(world: &Cache, key: &ObjectKey) -> BTreeSet<IpAddr> {
+    let given = world.all::<Announcement>().filter_map(|(_, given)| given.address());
+    let kept = world.all::<AddressPool>().filter_map(|(_, pool)| pool.spec.api_address);
+    let others = world.all::<Service>().filter(|(other, _)| ***other != *key);
+    let others = others.flat_map(|(_, service)| shown(service)).flatten();
+    given.chain(kept).chain(of_nodes(world)).chain(others).collect()
+}

@@ -1,0 +1,78 @@
+//! The statuses of pools and of routers.
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::address_pool::{AddressPool, AddressPoolStatus, AddressRange};
+use podium_types::kinds::podium::announcement::{AnnounceCapabilities, Announcement};
+use podium_types::kinds::podium::bgp_peer::{BgpPeer, BgpPeerStatus, BgpSession};
+use podium_types::{Now, ObjectKey};
+
+use super::announcers::is_other_node;
+use super::keys;
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::node_lifecycle::taint;
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::workload::status;
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PoolStatusController;
+
+impl Controller for PoolStatusController {
+    fn name(&self) -> &'static str {
+        "balancer-status-controller"
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let resource = &change.key.resource;
+        if *resource == AddressPool::RESOURCE || *resource == BgpPeer::RESOURCE {
+            vec![(*change.key).clone()]
+        } else if *resource == Announcement::RESOURCE {
+            keys::<AddressPool>(world)
+        } else if is_other_node(change) {
+            keys::<BgpPeer>(world)
+        } else {
+            Vec::new()
+        }
+    }
+
+    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
+        world.nodes().count()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let step = if let Some((object, pool)) = world.whole::<AddressPool>(key) {
+            status::write(object, &pool.status, &usage(world, pool))
+        } else if let Some((object, peer)) = world.whole::<BgpPeer>(key) {
+            status::write(object, &peer.status, &sessions(world, &key.name))
+        } else {
+            None
+        };
+        Plan::of(step.into_iter().collect())
+    }
+}
+
+fn usage(world: &Cache, pool: &AddressPool) -> AddressPoolStatus {
+    let spans: Vec<AddressRange> = pool.spec.spans().collect();
+    let size = spans.iter().map(|span| span.size()).fold(0, u128::saturating_add);
+    let given = world.all::<Announcement>().filter_map(|(_, given)| given.address());
+    let used = given.filter(|address| spans.iter().any(|span| span.contains(*address))).count();
+    AddressPoolStatus {
+        size: size.try_into().unwrap_or(i64::MAX),
+        used: used.try_into().unwrap_or(i64::MAX),
+    }
+}
+
+fn sessions(world: &Cache, peer: &str) -> BgpPeerStatus {
+    let session = |name: &str, node: &Node| {
+        let failure = AnnounceCapabilities::of(&node.metadata)?.sessions.remove(peer)?;
+        let failure = taint::is_dead(node).then(|| "the node is silent".to_owned()).or(failure);
+        let established = failure.is_none();
+        // It is a node's word, and all of them have to fit one object.
+        let message = format!("{:.160}", failure.unwrap_or_default());
+        Some(BgpSession { node: name.to_owned(), established, message })
+    };
+    let nodes = world.all::<Node>();
+    BgpPeerStatus { sessions: nodes.filter_map(|(key, node)| session(&key.name, node)).collect() }
+}

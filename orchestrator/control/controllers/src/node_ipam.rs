@@ -1,0 +1,60 @@
+//! Nodes' parts of the pod addresses in IPv6, once the cluster has that family.
+//!
+//! A part is the twin of the node's part in IPv4, so nothing is given out here and no node waits for this: it is written into
+//! `spec.podCIDRs` for those who read it there.
+
+use podium_types::cidr::Cidr;
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::k8s::api::networking::v1::ServiceCIDR;
+use podium_types::kinds::networking::service_cidr::{POD_CIDR, pod_range_of};
+use podium_types::{Now, ObjectKey, Step};
+use serde_json::json;
+
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::plan::Plan;
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct NodeIpam;
+
+impl Controller for NodeIpam {
+    fn name(&self) -> &'static str {
+        "node-ipam-controller"
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        if change.after::<ServiceCIDR>().is_some_and(|range| pods_of(range).is_some()) {
+            return world.all::<Node>().map(|(key, _)| (**key).clone()).collect();
+        }
+        let lacks = change.after::<Node>().is_some_and(|node| parts(world, node).is_some());
+        lacks.then(|| (*change.key).clone()).into_iter().collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let (Some(object), Some(node)) = (world.object(key), world.get::<Node>(key)) else {
+            return Plan::nothing();
+        };
+        let step = |parts: [Cidr; 2]| Step::Patch {
+            key: key.clone(),
+            subresource: None,
+            patch: json!({
+                "metadata": {"uid": object.uid()},
+                "spec": {"podCIDRs": parts.map(|part| part.to_string())},
+            }),
+        };
+        Plan::of(parts(world, node).map(step).into_iter().collect())
+    }
+}
+
+fn pods_of(range: &ServiceCIDR) -> Option<Cidr> {
+    pod_range_of(range.metadata.annotations.as_ref()?.get(POD_CIDR)?)
+}
+
+/// Both parts of a node that names only one.
+fn parts(world: &Cache, node: &Node) -> Option<[Cidr; 2]> {
+    let [first] = node.spec.as_ref()?.pod_cidrs.as_deref()? else { return None };
+    let pods = world.all::<ServiceCIDR>().find_map(|(_, range)| pods_of(range))?;
+    let first = first.parse().ok()?;
+    Some([first, pods.twin(first)?])
+}

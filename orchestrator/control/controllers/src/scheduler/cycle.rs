@@ -1,0 +1,325 @@
+//! One pass: all lines of waiting pods, the most important and then the oldest pod first.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::iter::Peekable;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use podium_types::panic_containment::blame;
+use podium_types::step::Binding;
+use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
+
+use super::NAME;
+use super::candidates::Candidates;
+use super::extenders::ExtenderChain;
+use super::fair_share::FairShares;
+use super::pod_group::PodGroup;
+use super::preemption::{Preemption, PreemptionCandidate};
+use super::profile::Profile;
+use super::unschedulable;
+use super::volume_binding::Volumes;
+use crate::cache::{Cache, PodQueue, QueuedPod};
+use crate::object::Object;
+use crate::plan::{Plan, Report, StepRef};
+use crate::planted_bugs::{self, Bug};
+use crate::pod::{Pod, PodClass, Spec, Unschedulable};
+
+mod extender_pods;
+
+use extender_pods::ExtenderState;
+
+/// The most pods placed in one pass, and the most that are told why they are not, so that the first are bound before the last are thought
+/// about. What is left comes next: each of these writes brings on another pass.
+const BATCH: usize = 1000;
+
+/// The most nodes and pods looked at in one pass, once it has come to anything: some milliseconds of work. What is
+/// left comes next, too. What is spent on pods that stay as they are does not count, or they would leave each pass one pod to place; a
+/// pass that has spent more on them may spend as much on the others.
+const MOST_ASKED: usize = 100_000;
+
+/// When a pod's turn comes: the most important first, then that of the tenant with the smallest share, then the oldest.
+type QueueOrder<'a> = (Reverse<i32>, Option<i128>, &'a (Timestamp, Arc<ObjectKey>));
+
+/// What to do about all pods that are on no node.
+pub(super) fn plan(world: &Cache, now: Now) -> Plan {
+    let mut pass = SchedulingCycle {
+        candidates: Candidates::new(world),
+        now,
+        groups: BTreeMap::new(),
+        refusals: BTreeMap::new(),
+        preemption: Preemption::default(),
+        docket: ExtenderState::default(),
+        placed: Vec::new(),
+        told: 0,
+        plan: Plan::nothing(),
+    };
+    pass.follow_cases();
+    let mut queues: Vec<Queue<'_>> =
+        world.waiting().filter_map(|line| Queue::new(world, line)).collect();
+    let turns = queues.iter_mut().enumerate();
+    let mut turns: BinaryHeap<Reverse<(QueueOrder<'_>, usize)>> = turns
+        .filter_map(|(index, queue)| Some(Reverse((queue.turn(&pass.candidates.shares)?, index))))
+        .collect();
+    let mut in_vain = 0;
+    while let Some(Reverse((turn, index))) = turns.pop() {
+        let (done, asked) = (pass.done(), pass.candidates.asked());
+        let is_dear = asked - in_vain >= MOST_ASKED.max(in_vain);
+        if done - pass.told >= BATCH || (done > 0 && (is_dear || pass.preemption.is_spent())) {
+            break;
+        }
+        let queue = &mut queues[index];
+        let (_, _, (_, next_pod)) = turn;
+        let _blame = blame(next_pod);
+        // Another line of its tenant may have been served meanwhile.
+        let is_later = queue.turn(&pass.candidates.shares) > Some(turn);
+        if (is_later || pass.take(index, queue))
+            && let Some(turn) = queue.turn(&pass.candidates.shares)
+        {
+            turns.push(Reverse((turn, index)));
+        } else {
+            pass.groups.remove(&index);
+            if pass.done() == done {
+                in_vain += pass.candidates.asked() - asked;
+            }
+        }
+    }
+    pass.try_again();
+    if planted_bugs::active(Bug::DoubleBind) {
+        pass.bind_again();
+    }
+    pass.finish()
+}
+
+/// What is left of a line.
+struct Queue<'a> {
+    likeness: &'a Arc<PodClass>,
+    spec: &'a Arc<Spec>,
+    line: &'a PodQueue,
+    /// Where its pods wait for extenders, if they need any.
+    lane: Option<ExtenderChain>,
+    left: usize,
+    pods: Peekable<QueuedPod<'a>>,
+}
+
+impl<'a> Queue<'a> {
+    /// `None` for a line of another scheduler.
+    fn new(
+        world: &Cache,
+        (likeness, spec, line): (&'a Arc<PodClass>, &'a Arc<Spec>, &'a PodQueue),
+    ) -> Option<Self> {
+        let _blame = line.pods().next().map(|(_, pod)| blame(&pod.key));
+        let lane = Profile::of(world, spec)?.lane(spec);
+        Some(Self { likeness, spec, line, lane, left: line.len(), pods: line.pods().peekable() })
+    }
+
+    fn turn(&mut self, shares: &FairShares<'_>) -> Option<QueueOrder<'a>> {
+        let (turn, _) = *self.pods.peek()?;
+        Some((Reverse(self.spec.priority), shares.of(&self.likeness.namespace), turn))
+    }
+}
+
+struct SchedulingCycle<'a> {
+    candidates: Candidates<'a>,
+    now: Now,
+    /// Those that have pods left, by the index of their line.
+    groups: BTreeMap<usize, PodGroup<'a>>,
+    /// What fits nowhere, whosever it is.
+    refusals: BTreeMap<&'a Arc<Spec>, Unschedulable>,
+    preemption: Preemption<'a>,
+    docket: ExtenderState<'a>,
+    /// Each pod, and the place of its node.
+    placed: Vec<(&'a Arc<Pod>, usize)>,
+    /// How many steps of the plan only tell a pod why not. They keep no other from being placed.
+    told: usize,
+    plan: Plan,
+}
+
+impl<'a> SchedulingCycle<'a> {
+    /// How much it has come to.
+    fn done(&self) -> usize {
+        self.placed.len() + self.plan.steps.len()
+    }
+
+    /// Places the next pod of a line, or makes room for it; or says to all of them why not, and gives that nobody is left.
+    fn take(&mut self, index: usize, queue: &mut Queue<'a>) -> bool {
+        if queue.spec.gated {
+            let message = "Scheduling is blocked due to non-empty scheduling gates".to_owned();
+            self.refuse(
+                queue,
+                &Unschedulable { reason: "SchedulingGated".to_owned(), message, nominated: None },
+            );
+            return false;
+        }
+        if let Some(goes_on) = queue.lane.clone().and_then(|it| self.take_for_extenders(queue, &it))
+        {
+            return goes_on;
+        }
+        let is_tenant = self.candidates.shares.of(&queue.likeness.namespace).is_some();
+        if let Some(refusal) = self.refusals.get(queue.spec).filter(|_| !is_tenant).cloned() {
+            self.refuse(queue, &refusal);
+            return false;
+        }
+        let candidates = &self.candidates;
+        let group = self
+            .groups
+            .entry(index)
+            .or_insert_with(|| PodGroup::new(candidates, queue.likeness, queue.spec));
+        if queue.lane.is_none()
+            && let Some(node) = group.choose(candidates, queue.left)
+        {
+            queue.left -= 1;
+            if let Some((_, pod)) = queue.pods.next() {
+                self.place(pod, node);
+            }
+            return true;
+        }
+        let next = queue.pods.peek().map(|(_, pod)| *pod);
+        let room = next.and_then(|pod| self.preemption.make_room(candidates, group, pod));
+        if let Some((pod, room)) = next.zip(room) {
+            queue.left -= 1;
+            queue.pods.next();
+            self.nominate(pod, &room);
+            return true;
+        }
+        let message = group.refusal(candidates);
+        let refusal =
+            Unschedulable { reason: "Unschedulable".to_owned(), message, nominated: None };
+        if group.speaks_for_its_spec() {
+            self.refusals.insert(queue.spec, refusal.clone());
+        }
+        self.refuse(queue, &refusal);
+        false
+    }
+
+    fn place(&mut self, pod: &'a Arc<Pod>, node: usize) {
+        let volumes = Volumes::new(self.candidates.world, &pod.key.namespace, &pod.spec);
+        if volumes.are_ready() {
+            self.placed.push((pod, node));
+        } else {
+            self.prepare(pod, &volumes, node);
+        }
+        self.reserve(pod, node);
+    }
+
+    /// Has the claims of a pod bound for a node. The pod follows in a later pass.
+    fn prepare(&mut self, pod: &Pod, volumes: &Volumes<'a>, node: usize) {
+        let preparation = volumes.prepare(&mut self.candidates, node, self.now);
+        self.plan.steps.extend(preparation.steps);
+        if let Some(rest) = preparation.rest {
+            self.plan.wake(rest);
+        }
+        if preparation.is_slow {
+            let node = &self.candidates.nodes[node].book.name;
+            let message = format!("Waiting for its volumes to be made for node {node}.");
+            let refusal =
+                Unschedulable { reason: "WaitingForVolumes".to_owned(), message, nominated: None };
+            self.plan.steps.extend(unschedulable::tell(pod, &refusal, self.now));
+        }
+    }
+
+    fn reserve(&mut self, pod: &'a Pod, node: usize) {
+        self.candidates.place(pod, node);
+        self.groups.values_mut().for_each(|group| group.placed(&self.candidates, pod, node));
+    }
+
+    /// Evicts pods for this one, and keeps their room from those that come after it.
+    fn nominate(&mut self, pod: &'a Pod, room: &PreemptionCandidate<'_>) {
+        self.reserve(pod, room.node);
+        let (world, node) = (self.candidates.world, &self.candidates.nodes[room.node].book.name);
+        for victim in &room.victims {
+            // By its uid: the victim's user may have no business with its name.
+            let mut why = format!("Preempted by pod {} on node {node}", pod.metadata.uid);
+            if victim.spec.priority == pod.spec.priority {
+                why.push_str(": this namespace holds more than its share");
+            }
+            self.candidates.shares.take_from(victim);
+            self.plan.steps.extend(victim.excuse("PreemptionByScheduler", &why, self.now));
+            let evict =
+                Step::Evict { pod: (*victim.key).clone(), uid: victim.metadata.uid.to_string() };
+            let of = Some(StepRef { step: self.plan.push(evict), place: 0 });
+            let whom = if victim.key.namespace == pod.key.namespace {
+                &*victim.key.name
+            } else {
+                &*victim.metadata.uid
+            };
+            let what =
+                format!("Evicted pod {whom} of priority {} from node {node}", victim.spec.priority);
+            for (told, reason, message) in [(*victim, "Preempted", why), (pod, "Preempting", what)]
+            {
+                let Some(object) = world.object(&told.key) else { continue };
+                let notice = object.notice(NAME, Severity::Normal, reason, message);
+                self.plan.reports.push(Report { notice, of });
+            }
+        }
+        let refusal = Unschedulable {
+            reason: "Unschedulable".to_owned(),
+            message: format!("Waiting for other pods to leave node {node}."),
+            nominated: Some(node.to_string()),
+        };
+        self.plan.steps.extend(unschedulable::tell(pod, &refusal, self.now));
+    }
+
+    /// Tells each pod that is left of a line, once for each new message; what does not fit into this pass, in the next.
+    fn refuse(&mut self, queue: &mut Queue<'a>, refusal: &Unschedulable) {
+        if self.told >= BATCH || queue.line.knows(refusal) {
+            return;
+        }
+        for (_, pod) in queue.pods.by_ref() {
+            let Some(step) = unschedulable::tell(pod, refusal, self.now) else { continue };
+            match self.candidates.world.object(&pod.key) {
+                Some(object) if refusal.reason == "Unschedulable" => {
+                    let message = refusal.message.clone();
+                    let notice = notice(object, Severity::Warning, "FailedScheduling", message);
+                    self.plan.push_told(step, notice);
+                }
+                Some(_) | None => drop(self.plan.push(step)),
+            }
+            self.told += 1;
+            if self.told >= BATCH {
+                return;
+            }
+        }
+    }
+
+    /// The mistake [`Bug::DoubleBind`].
+    fn bind_again(&mut self) {
+        for (_, pod) in self.candidates.world.all::<Pod>().filter(|(_, pod)| pod.active()) {
+            let mut group = PodGroup::new(&self.candidates, &pod.likeness, &pod.spec);
+            if let Some(node) = group.choose(&self.candidates, 1) {
+                self.place(pod, node);
+            }
+        }
+    }
+
+    /// One step binds all that was placed.
+    fn finish(mut self) -> Plan {
+        if self.placed.is_empty() {
+            return self.plan;
+        }
+        let step = self.plan.steps.len();
+        let mut pods = Vec::with_capacity(self.placed.len());
+        for (place, (pod, node)) in self.placed.into_iter().enumerate() {
+            let node = (*self.candidates.nodes[node].book.name).to_owned();
+            if let Some(object) = self.candidates.world.object(&pod.key) {
+                let notice = scheduled(object, &node);
+                self.plan.reports.push(Report { notice, of: Some(StepRef { step, place }) });
+            }
+            let uid = (*pod.metadata.uid).to_owned();
+            pods.push(Binding { pod: (*pod.key).clone(), uid, node });
+        }
+        self.plan.push(Step::Bind { pods });
+        self.plan
+    }
+}
+
+fn scheduled(pod: &Object, node: &str) -> EventRecord {
+    let ObjectKey { namespace, name, .. } = &*pod.key;
+    let message = format!("Successfully assigned {namespace}/{name} to {node}");
+    notice(pod, Severity::Normal, "Scheduled", message)
+}
+
+fn notice(pod: &Object, severity: Severity, reason: &str, message: String) -> EventRecord {
+    let action = if severity == Severity::Normal { "Binding" } else { "Scheduling" };
+    EventRecord { action, ..pod.notice(NAME, severity, reason, message) }
+}

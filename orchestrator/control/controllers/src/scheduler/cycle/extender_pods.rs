@@ -1,0 +1,244 @@
+//! The part of a pass that is about pods with extenders; see [`crate::scheduler::extenders`].
+//!
+//! Cases that are open come first, then pods that nobody was asked about in the order of their lines, and last those that are tried again:
+//! a pod over which an extender hangs every time does not keep the others from it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_types::Severity;
+
+use super::{Queue, SchedulingCycle, notice, scheduled};
+use crate::plan::Report;
+use crate::pod::{Pod, Unschedulable};
+use crate::scheduler::extenders::{
+    ExtenderChain, ExtenderPod, ExtenderRequest, ExtenderScores, ExtenderVerb, ExtenderWork, Stage,
+};
+use crate::scheduler::pod_group::PodGroup;
+use crate::scheduler::profile::Profile;
+use crate::scheduler::{score, unschedulable};
+
+/// A pod that has come to nothing is asked about again after so long, then after twice as long. No event says when an extender has
+/// changed its mind, so there is a longest.
+const FIRST_REST: Duration = Duration::from_secs(1);
+const LONGEST_REST: Duration = Duration::from_secs(60);
+
+/// What a pass knows of cases.
+#[derive(Default)]
+pub(super) struct ExtenderState<'a> {
+    busy: BTreeSet<ExtenderChain>,
+    /// The uids of pods that have one.
+    pods: BTreeSet<&'a str>,
+    /// Those that have rested, and until when.
+    due: Vec<(Duration, &'a Arc<Pod>, &'a ExtenderPod)>,
+}
+
+impl<'a> SchedulingCycle<'a> {
+    /// Goes on with every case as far as that can be.
+    pub(super) fn follow_cases(&mut self) {
+        let world = self.candidates.world;
+        for (uid, case) in &world.cases.0 {
+            let pod = world.get::<Pod>(&case.pod).filter(|pod| pod.metadata.uid == *uid);
+            let lane = |pod: &Pod| Profile::of(world, &pod.spec)?.lane(&pod.spec);
+            match pod
+                .filter(|it| it.active() && !it.bound() && lane(it).as_ref() == Some(&case.lane))
+            {
+                Some(pod) => {
+                    self.docket.pods.insert(uid);
+                    self.follow(pod, case);
+                }
+                // However fast pods come and go, a lane has one call under way.
+                None if matches!(case.stage, Stage::Asking | Stage::Binding) => {
+                    self.docket.busy.insert(case.lane.clone());
+                }
+                None => {
+                    let bound =
+                        pod.filter(|it| it.bound() && matches!(case.stage, Stage::Bound { .. }));
+                    let told =
+                        bound.and_then(|it| Some(scheduled(world.object(&it.key)?, &it.node)));
+                    self.plan.reports.extend(told.map(|notice| Report { notice, of: None }));
+                    self.errands().cases.push((Arc::clone(uid), None));
+                }
+            }
+        }
+    }
+
+    fn follow(&mut self, pod: &'a Arc<Pod>, case: &'a ExtenderPod) {
+        let now = self.now.monotonic;
+        match &case.stage {
+            Stage::Asking | Stage::Binding => self.hold(pod, case),
+            Stage::Advised(advice) if advice.nodes.is_empty() => {
+                let mut reasons = self.group_of(pod).reasons(&self.candidates);
+                for (reason, count) in &advice.reasons {
+                    *reasons.entry(reason.clone().into()).or_default() += count;
+                }
+                let message = unschedulable::message(self.candidates.nodes.len(), &reasons);
+                self.give_up(pod, case, "Unschedulable", message);
+            }
+            Stage::Advised(advice) => self.decide(pod, case, advice, true),
+            Stage::Returned => {
+                let nodes = [(Arc::clone(&case.node), 0)].into();
+                self.decide(
+                    pod,
+                    case,
+                    &ExtenderScores { nodes, ..ExtenderScores::default() },
+                    false,
+                );
+            }
+            // This pass sees what the last has written.
+            Stage::Placed => self.rest(pod, case),
+            Stage::Bound { until } if now < *until => {
+                self.hold(pod, case);
+                self.plan.wake(until.saturating_sub(now));
+            }
+            Stage::Bound { .. } => {
+                let message = "an extender says that it has bound the pod, and has not".to_owned();
+                self.give_up(pod, case, "SchedulerError", message);
+            }
+            Stage::Failed(why) => self.give_up(pod, case, "SchedulerError", why.clone()),
+            Stage::Resting { until } if now < *until => self.plan.wake(until.saturating_sub(now)),
+            Stage::Resting { until } => self.docket.due.push((*until, pod, case)),
+        }
+    }
+
+    /// The next of a line is asked about, or waits for that; gives whether the line goes on. `None` if it fits nowhere.
+    pub(super) fn take_for_extenders(
+        &mut self,
+        queue: &mut Queue<'a>,
+        lane: &ExtenderChain,
+    ) -> Option<bool> {
+        while queue.pods.next_if(|(_, pod)| self.docket.pods.contains(&*pod.metadata.uid)).is_some()
+        {
+        }
+        let Some(&(_, pod)) = queue.pods.peek() else { return Some(false) };
+        if self.docket.busy.contains(lane) {
+            // Room that was made for it is not for those that it was taken from.
+            let nominated = pod.refusal.as_ref().and_then(|it| it.nominated.as_deref());
+            let Some(node) = nominated.and_then(|it| self.candidates.find(it)) else {
+                return Some(false);
+            };
+            self.reserve(pod, node);
+        } else if !self.ask(pod, lane, 0) {
+            return None;
+        }
+        queue.pods.next();
+        Some(true)
+    }
+
+    /// Asks about those that have rested the longest, where nobody else is asked about.
+    pub(super) fn try_again(&mut self) {
+        let mut due = std::mem::take(&mut self.docket.due);
+        due.sort_by_key(|(until, ..)| *until);
+        for (_, pod, case) in due {
+            if self.candidates.asked() >= super::MOST_ASKED {
+                return self.plan.wake(FIRST_REST);
+            }
+            if !self.docket.busy.contains(&case.lane) && !self.ask(pod, &case.lane, case.failures) {
+                self.forget(pod);
+            }
+        }
+    }
+
+    /// Opens a case, if the pod fits anywhere.
+    fn ask(&mut self, pod: &'a Arc<Pod>, lane: &ExtenderChain, failures: u32) -> bool {
+        let (group, candidates) = (self.group_of(pod), &self.candidates);
+        let Some(best) = group.scan(candidates) else { return false };
+        let name = |node: usize| Arc::clone(&candidates.nodes[node].book.name);
+        let fitting =
+            (0..candidates.nodes.len()).filter(|it| group.score(candidates, *it).is_some());
+        let extenders = group.profile.extenders(&pod.spec).map(|(_, it)| it.clone()).collect();
+        let task = ExtenderVerb::Advise { extenders, nodes: fitting.map(name).collect() };
+        let (key, lane) = (Arc::clone(&pod.key), lane.clone());
+        let case = ExtenderPod { pod: key, lane, node: name(best), failures, stage: Stage::Asking };
+        self.put(pod, case, task);
+        true
+    }
+
+    /// Places a pod on the best of the nodes that the extenders allow and that it still fits on, or has one of them do that.
+    fn decide(
+        &mut self,
+        pod: &'a Arc<Pod>,
+        case: &ExtenderPod,
+        advice: &ExtenderScores,
+        may_delegate: bool,
+    ) {
+        let (group, candidates) = (self.group_of(pod), &self.candidates);
+        let scores = advice.nodes.iter().filter_map(|(name, points)| {
+            let node = candidates.find(name)?;
+            Some((
+                group.score(candidates, node)?.saturating_add(score::of_points(*points)),
+                Reverse(node),
+                name,
+            ))
+        });
+        let Some((_, Reverse(node), name)) = scores.max() else { return self.forget(pod) };
+        let may_delegate = may_delegate && group.volumes.are_ready();
+        let mut binders = group.profile.extenders(&pod.spec).map(|(_, it)| it);
+        if let Some(binder) = binders.find(|it| may_delegate && !it.bind_verb.is_empty()) {
+            let task =
+                ExtenderVerb::Bind { extender: Box::new(binder.clone()), node: Arc::clone(name) };
+            let case =
+                ExtenderPod { node: Arc::clone(name), stage: Stage::Binding, ..case.clone() };
+            return self.put(pod, case, task);
+        }
+        self.place(pod, node);
+        self.docket.busy.insert(case.lane.clone());
+        self.note(pod, ExtenderPod { stage: Stage::Placed, ..case.clone() });
+    }
+
+    fn group_of(&mut self, pod: &'a Pod) -> PodGroup<'a> {
+        PodGroup::new(&self.candidates, &pod.likeness, &pod.spec)
+    }
+
+    /// Puts a question.
+    fn put(&mut self, pod: &'a Pod, case: ExtenderPod, task: ExtenderVerb) {
+        let (uid, lane) = (Arc::clone(&pod.metadata.uid), case.lane.clone());
+        self.errands().questions.push(ExtenderRequest { pod: (*pod.key).clone(), uid, lane, task });
+        self.hold(pod, &case);
+        self.note(pod, case);
+    }
+
+    /// Keeps the lane and a node's room for a pod.
+    fn hold(&mut self, pod: &'a Pod, case: &ExtenderPod) {
+        self.docket.busy.insert(case.lane.clone());
+        if let Some(node) = self.candidates.find(&case.node) {
+            self.reserve(pod, node);
+        }
+    }
+
+    fn give_up(&mut self, pod: &Pod, case: &ExtenderPod, reason: &str, message: String) {
+        let refusal = Unschedulable { reason: reason.to_owned(), message, nominated: None };
+        let step = unschedulable::tell(pod, &refusal, self.now);
+        if let Some((step, object)) = step.zip(self.candidates.world.object(&pod.key)) {
+            let notice = notice(object, Severity::Warning, "FailedScheduling", refusal.message);
+            self.plan.push_told(step, notice);
+        }
+        self.rest(pod, case);
+    }
+
+    fn rest(&mut self, pod: &Pod, case: &ExtenderPod) {
+        let rest = FIRST_REST.saturating_mul(2_u32.saturating_pow(case.failures)).min(LONGEST_REST);
+        let stage = Stage::Resting { until: self.now.monotonic.saturating_add(rest) };
+        self.note(
+            pod,
+            ExtenderPod { failures: case.failures.saturating_add(1), stage, ..case.clone() },
+        );
+        self.plan.wake(rest);
+    }
+
+    fn errands(&mut self) -> &mut ExtenderWork {
+        self.plan.errands.get_or_insert_default()
+    }
+
+    fn note(&mut self, pod: &Pod, case: ExtenderPod) {
+        self.errands().cases.push((Arc::clone(&pod.metadata.uid), Some(case)));
+    }
+
+    /// The next pass takes it for a new pod.
+    fn forget(&mut self, pod: &Pod) {
+        self.errands().cases.push((Arc::clone(&pod.metadata.uid), None));
+        self.plan.wake(Duration::ZERO);
+    }
+}

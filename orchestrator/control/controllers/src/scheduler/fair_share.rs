@@ -1,0 +1,93 @@
+//! Fair shares of tenants, by dominant resource (Ghodsi and others, NSDI 2011).
+//!
+//! A tenant is a namespace with a weight. Its share is the largest part that it holds of any resource of the cluster, divided by that
+//! weight. Among pods of one priority those of the smallest share are placed first, and take the room of a tenant that would have no
+//! smaller a share even then: so no two take the same room from each other in turns. Other namespaces neither yield nor take.
+
+use std::collections::BTreeMap;
+
+use podium_pod_lifecycle::resources::{Resources, Usage};
+use podium_types::k8s::api::core::v1::Namespace;
+use podium_types::kinds::core::namespace::WEIGHT;
+
+use super::filter;
+use crate::cache::Cache;
+use crate::pod::Pod;
+use crate::workload::annotation;
+
+/// The whole cluster at weight 1; fine enough for a thousandth of a processor among ten thousand nodes at the largest weight.
+const WHOLE: i128 = 1 << 60;
+
+/// The tenants, as far as a pass has come.
+#[derive(Default)]
+pub(super) struct FairShares<'a> {
+    offered: Resources,
+    tenants: BTreeMap<&'a str, Tenant>,
+}
+
+struct Tenant {
+    weight: i128,
+    held: Usage,
+}
+
+impl<'a> FairShares<'a> {
+    pub(super) fn new(world: &'a Cache) -> Self {
+        let weight =
+            |it: &Namespace| annotation(&it.metadata, WEIGHT)?.parse().ok().filter(|it| *it > 0);
+        let mut waiting: Vec<&str> = world.waiting().map(|(it, ..)| &*it.namespace).collect();
+        waiting.dedup();
+        let mut waiting = waiting.into_iter().filter_map(|name| world.named::<Namespace>("", name));
+        let mut shares = Self::default();
+        if !waiting.any(|namespace| weight(namespace).is_some()) {
+            return shares;
+        }
+        for (key, namespace) in world.all::<Namespace>() {
+            let Some(weight) = weight(namespace) else { continue };
+            let held = world.nodes().held_by(&key.name).cloned().unwrap_or_default();
+            shares.tenants.insert(&key.name, Tenant { weight, held });
+        }
+        let ready =
+            world.nodes().all().filter(|(_, it)| it.node.as_deref().is_some_and(filter::ready));
+        ready.for_each(|(_, book)| shares.offered.add(&book.allocatable));
+        shares
+    }
+
+    /// The share of a namespace, if it is a tenant.
+    pub(super) fn of(&self, namespace: &str) -> Option<i128> {
+        self.after(namespace, |_| {})
+    }
+
+    /// A pod gets room.
+    pub(super) fn give(&mut self, pod: &Pod) {
+        if let Some(tenant) = self.tenants.get_mut(&*pod.key.namespace) {
+            tenant.held.take(&pod.spec.needs);
+        }
+    }
+
+    /// A pod loses it.
+    pub(super) fn take_from(&mut self, pod: &Pod) {
+        if let Some(tenant) = self.tenants.get_mut(&*pod.key.namespace) {
+            tenant.held.release(&pod.spec.needs);
+        }
+    }
+
+    /// Whether it is fair that `holder` leaves for `pod`, when `others` do too.
+    pub(super) fn yields(&self, holder: &Pod, others: &[&Pod], pod: &Pod) -> bool {
+        let lender = &holder.key.namespace;
+        let going = others.iter().chain([&holder]).filter(|it| it.key.namespace == *lender);
+        let left = self.after(lender, |held| going.for_each(|it| held.release(&it.spec.needs)));
+        let claimed = self.after(&pod.key.namespace, |held| held.take(&pod.spec.needs));
+        claimed.is_some() && claimed <= left && claimed < self.of(lender)
+    }
+
+    fn after(&self, namespace: &str, change: impl FnOnce(&mut Usage)) -> Option<i128> {
+        let tenant = self.tenants.get(namespace)?;
+        let mut held = tenant.held.clone();
+        change(&mut held);
+        let amounts = held.requests.iter().chain([("pods", held.pods.try_into().ok()?)]);
+        let part = |(name, amount)| {
+            i128::from(amount).saturating_mul(WHOLE).checked_div(self.offered.get(name).into())
+        };
+        amounts.filter_map(part).max().unwrap_or_default().checked_div(tenant.weight)
+    }
+}

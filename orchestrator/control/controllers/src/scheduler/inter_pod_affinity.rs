@@ -1,0 +1,217 @@
+//! Affinity and anti-affinity between pods: whom a pod must be near or away from, and would like to.
+//!
+//! Near is on a node with the same value of a label. What pods that are there already forbid counts too; what they would like does not.
+//! A pod that is ending is still there, unless its machine is dead. Preferences count against each other, so a single one counts fully
+//! whatever its weight.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_types::ObjectKey;
+use podium_types::k8s::api::core::v1::{Namespace, PodAffinityTerm, WeightedPodAffinityTerm};
+
+use super::candidates::Candidates;
+use crate::cache::{Cache, NodeInfo};
+use crate::node_lifecycle::taint;
+use crate::planted_bugs::{self, Bug};
+use crate::pod::{Pod, PodClass, Spec};
+use crate::selector::selects;
+
+/// What other pods mean to those of one group.
+pub(super) struct InterPodAffinity<'a> {
+    world: &'a Cache,
+    likeness: &'a PodClass,
+    bonds: Vec<AffinityTerm<'a>>,
+    /// Where others do not want them: values of labels of nodes, by label.
+    banned: BTreeMap<&'a str, BTreeSet<&'a str>>,
+}
+
+/// One term, and where the pods are that it means.
+struct AffinityTerm<'a> {
+    term: &'a PodAffinityTerm,
+    force: AffinityKind,
+    /// By the value of the term's label.
+    pods: BTreeMap<&'a str, i64>,
+    means_itself: bool,
+}
+
+#[derive(Clone, Copy)]
+enum AffinityKind {
+    Needs,
+    Shuns,
+    /// By this weight; a negative one dislikes.
+    Likes(i64),
+}
+
+impl<'a> InterPodAffinity<'a> {
+    pub(super) fn new(candidates: &Candidates<'a>, likeness: &'a PodClass, spec: &'a Spec) -> Self {
+        let world = candidates.world;
+        let bonds =
+            terms(spec).map(|(term, force)| AffinityTerm::new(candidates, likeness, term, force));
+        let mut company = Self { world, likeness, bonds: bonds.collect(), banned: BTreeMap::new() };
+        for (theirs, spec, pods) in world.nodes().shunning() {
+            if spec.shuns().iter().any(|term| means(world, theirs, term, likeness)) {
+                for pod in pods {
+                    candidates.count(1);
+                    home(world, pod).into_iter().for_each(|book| company.heed(pod, book));
+                }
+            }
+        }
+        for (pod, node) in &candidates.arrivals {
+            company.arrived(pod, candidates.nodes[*node].book);
+        }
+        company
+    }
+
+    /// This pass has placed a pod.
+    pub(super) fn arrived(&mut self, pod: &'a Pod, book: &'a NodeInfo) {
+        if planted_bugs::active(Bug::ForgetFreshNeighbours) {
+            return;
+        }
+        self.heed(pod, book);
+        for bond in &mut self.bonds {
+            if means(self.world, self.likeness, bond.term, &pod.likeness) {
+                bond.count(book);
+            }
+        }
+    }
+
+    fn heed(&mut self, pod: &'a Pod, book: &'a NodeInfo) {
+        for term in pod.spec.shuns() {
+            if means(self.world, &pod.likeness, term, self.likeness) {
+                let key = &term.topology_key;
+                self.banned.entry(key).or_default().extend(book.label(key));
+            }
+        }
+    }
+
+    /// Whether it keeps the pods off no node.
+    pub(super) fn allows_all(&self) -> bool {
+        self.bonds.iter().all(|bond| matches!(bond.force, AffinityKind::Likes(_)))
+            && self.banned.is_empty()
+    }
+
+    /// Whether a pod that arrives can make a node better.
+    pub(super) fn attracts(&self) -> bool {
+        self.bonds
+            .iter()
+            .any(|bond| matches!(bond.force, AffinityKind::Needs | AffinityKind::Likes(1..)))
+    }
+
+    /// Why the pod cannot be on a node; `None` if it can.
+    pub(super) fn objection(&self, book: &NodeInfo) -> Option<&'static str> {
+        let own = self.bonds.iter().find_map(|bond| match (bond.force, bond.near(book)) {
+            // Of pods that need each other, one has to be the first.
+            (AffinityKind::Needs, Some(0)) if bond.means_itself && bond.pods.is_empty() => None,
+            (AffinityKind::Needs, None | Some(0)) => {
+                Some("node(s) didn't match pod affinity rules")
+            }
+            (AffinityKind::Shuns, Some(1..)) => {
+                Some("node(s) didn't match pod anti-affinity rules")
+            }
+            (AffinityKind::Needs | AffinityKind::Shuns | AffinityKind::Likes(_), _) => None,
+        });
+        let mut bans = self.banned.iter();
+        let is_banned =
+            bans.any(|(key, values)| book.label(key).is_some_and(|it| values.contains(it)));
+        own.or(is_banned.then_some("node(s) didn't satisfy existing pods anti-affinity rules"))
+    }
+
+    /// In thousandths of all preferences: 1000 for a node with one pod for each of them, and up to twice that for more.
+    #[allow(
+        clippy::arithmetic_side_effects,
+        reason = "weights are at most 100, and the pods are in memory"
+    )]
+    pub(super) fn liking(&self, book: &NodeInfo) -> i64 {
+        let (mut sum, mut all) = (0, 0);
+        for bond in &self.bonds {
+            let AffinityKind::Likes(weight) = bond.force else { continue };
+            let pods = bond.near(book).unwrap_or_default();
+            sum += weight * (2000 * pods / (pods + 1));
+            all += weight.abs();
+        }
+        sum.checked_div(all).unwrap_or_default()
+    }
+}
+
+impl<'a> AffinityTerm<'a> {
+    fn new(
+        candidates: &Candidates<'a>,
+        of: &PodClass,
+        term: &'a PodAffinityTerm,
+        force: AffinityKind,
+    ) -> Self {
+        let world = candidates.world;
+        let means_itself = means(world, of, term, of);
+        let mut bond = Self { term, force, pods: BTreeMap::new(), means_itself };
+        let namespaces = world.all::<Namespace>().map(|(key, _)| &key.name);
+        let namespaces = namespaces.filter(|name| reaches(world, of, term, name));
+        let labels = term.label_selector.as_ref().and_then(|it| it.match_labels.as_ref());
+        let tallies = namespaces.flat_map(|name| world.tallies_with(name, labels));
+        for (_, tally) in tallies.filter(|(other, _)| means(world, of, term, other)) {
+            candidates.count(tally.active);
+            tally.pods().filter_map(|pod| home(world, pod)).for_each(|book| bond.count(book));
+        }
+        bond
+    }
+
+    fn count(&mut self, book: &'a NodeInfo) {
+        if let Some(value) = book.label(&self.term.topology_key) {
+            let pods = self.pods.entry(value).or_default();
+            *pods = pods.saturating_add(1);
+        }
+    }
+
+    /// `None` for a node without the label.
+    fn near(&self, book: &NodeInfo) -> Option<i64> {
+        Some(self.pods.get(book.label(&self.term.topology_key)?).copied().unwrap_or_default())
+    }
+}
+
+fn terms<'a>(spec: &'a Spec) -> impl Iterator<Item = (&'a PodAffinityTerm, AffinityKind)> {
+    let (near, away) = (&spec.affinity.pod_affinity, &spec.affinity.pod_anti_affinity);
+    let needs = near.iter().flat_map(|it| &it.required_during_scheduling_ignored_during_execution);
+    let likes = near.iter().flat_map(|it| &it.preferred_during_scheduling_ignored_during_execution);
+    let dislikes =
+        away.iter().flat_map(|it| &it.preferred_during_scheduling_ignored_during_execution);
+    let weighed = |sign: i64| {
+        move |it: &'a WeightedPodAffinityTerm| {
+            (&it.pod_affinity_term, AffinityKind::Likes(sign.saturating_mul(i64::from(it.weight))))
+        }
+    };
+    let needs = needs.flatten().map(|term| (term, AffinityKind::Needs));
+    needs
+        .chain(spec.shuns().iter().map(|term| (term, AffinityKind::Shuns)))
+        .chain(likes.flatten().map(weighed(1)))
+        .chain(dislikes.flatten().map(weighed(-1)))
+}
+
+/// The node on which a pod runs, or may.
+fn home<'a>(world: &'a Cache, pod: &Pod) -> Option<&'a NodeInfo> {
+    let book = world.nodes().named(&pod.node)?;
+    let is_lost = pod.terminating() && taint::is_dead(book.node.as_ref()?);
+    (!pod.finished() && !is_lost).then_some(book)
+}
+
+/// Whether a term of pods like `of` is about pods like `other`.
+fn means(world: &Cache, of: &PodClass, term: &PodAffinityTerm, other: &PodClass) -> bool {
+    let all_are = |keys: &Option<Vec<String>>, same: bool| {
+        let is_so =
+            |key| of.labels.get(key).is_none_or(|own| (other.labels.get(key) == Some(own)) == same);
+        keys.iter().flatten().all(is_so)
+    };
+    reaches(world, of, term, &other.namespace)
+        && term.label_selector.as_ref().is_some_and(|it| selects(it, Some(&other.labels)))
+        && all_are(&term.match_label_keys, true)
+        && all_are(&term.mismatch_label_keys, false)
+}
+
+fn reaches(world: &Cache, of: &PodClass, term: &PodAffinityTerm, namespace: &str) -> bool {
+    let named = term.namespaces.as_deref().unwrap_or_default();
+    let otherwise = match &term.namespace_selector {
+        None => named.is_empty() && *of.namespace == *namespace,
+        Some(selector) => world
+            .object(&ObjectKey::of_namespace(namespace))
+            .is_some_and(|it| selects(selector, Some(&it.metadata.labels))),
+    };
+    otherwise || named.iter().any(|name| name == namespace)
+}

@@ -1,0 +1,253 @@
+//! Pods that ask for the same, placed one after the other.
+//!
+//! Invariant: within one pass books only fill up, so once a pod of a group fits nowhere, no later one does. (A hard spread or an
+//! affinity may open up again by what other groups place; the bindings of this pass bring on the next.)
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use podium_pod_lifecycle::resources::PodRequests;
+
+use super::candidates::Candidates;
+use super::filter::{self, Reason};
+use super::inter_pod_affinity::InterPodAffinity;
+use super::node_ranking::NodeRanking;
+use super::profile::Profile;
+use super::topology_spread::{self, NodeDomain, TopologySpread};
+use super::volume_binding::Volumes;
+use super::{node_sampling, score, unschedulable};
+use crate::pod::{Pod, PodClass, Spec};
+
+/// For fewer pods than this it is not worth while to put the candidates in order.
+const FEW: usize = 4;
+
+/// One such group.
+pub(super) struct PodGroup<'a> {
+    spec: &'a Arc<Spec>,
+    pub(super) profile: Profile<'a>,
+    /// What a node must have free.
+    pub(super) needs: Cow<'a, PodRequests>,
+    spreads: Vec<TopologySpread>,
+    company: InterPodAffinity<'a>,
+    pub(super) volumes: Volumes<'a>,
+    /// The candidates that may do at all: one, or all of them.
+    pub(super) among: Range<usize>,
+    shortlist: Option<NodeRanking>,
+    /// Whether the shortlist is of a sample.
+    is_sampled: bool,
+}
+
+impl<'a> PodGroup<'a> {
+    pub(super) fn new(
+        candidates: &Candidates<'a>,
+        likeness: &'a Arc<PodClass>,
+        spec: &'a Arc<Spec>,
+    ) -> Self {
+        let profile = Profile::of(candidates.world, spec).unwrap_or_default();
+        let only = node_sampling::only(candidates, spec);
+        let spreads =
+            topology_spread::of(candidates, likeness, spec, !profile.packs && only.is_none());
+        let company = InterPodAffinity::new(candidates, likeness, spec);
+        let volumes = Volumes::new(candidates.world, &likeness.namespace, spec);
+        Self {
+            spec,
+            profile,
+            needs: profile.needs(spec),
+            spreads,
+            company,
+            volumes,
+            among: only.map_or(0..candidates.nodes.len(), |node| node..node + 1),
+            shortlist: None,
+            is_sampled: false,
+        }
+    }
+
+    /// The best candidate for the next pod; `None` if it fits nowhere. `left` is how many pods of the group are still to come, with this
+    /// one.
+    pub(super) fn choose(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
+        if let Some(last) = self.volumes.given_back().and_then(|node| candidates.find(node)) {
+            let mut in_turn = (last + 1..candidates.nodes.len()).chain(0..=last);
+            return in_turn.find(|node| self.score(candidates, *node).is_some());
+        }
+        // On a shortlist, no candidate may get better.
+        if self.company.attracts() || self.profile.packs || self.among.len() == 1 {
+            return self.scan(candidates);
+        }
+        if self.shortlist.is_none()
+            && let Some(size) =
+                node_sampling::size(candidates, left).filter(|_| !self.has_favourites())
+        {
+            let sample = NodeRanking::new(self, candidates, node_sampling::order(candidates), size);
+            // To find none, all were asked.
+            if sample.is_empty() {
+                return None;
+            }
+            (self.shortlist, self.is_sampled) = (Some(sample), true);
+        }
+        if self.is_sampled {
+            if let Some(best) = self.best_listed(candidates) {
+                return Some(best);
+            }
+            (self.shortlist, self.is_sampled) = (None, false);
+        }
+        if self.shortlist.is_none() {
+            if left < FEW {
+                return self.scan(candidates);
+            }
+            self.shortlist =
+                Some(NodeRanking::new(self, candidates, self.among.clone(), usize::MAX));
+        }
+        self.best_listed(candidates)
+    }
+
+    fn best_listed(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
+        let mut shortlist = self.shortlist.take()?;
+        let best = shortlist.best(self, candidates);
+        self.shortlist = Some(shortlist);
+        best
+    }
+
+    /// Whether the pods say which nodes they like best: those may be few, and in no sample.
+    fn has_favourites(&self) -> bool {
+        let affinity = self.spec.affinity.node_affinity.as_ref();
+        affinity.is_some_and(|it| it.preferred_during_scheduling_ignored_during_execution.is_some())
+    }
+
+    /// The same by asking all of them.
+    pub(super) fn scan(&self, candidates: &Candidates<'_>) -> Option<usize> {
+        let mut best: Option<(i64, usize)> = None;
+        let mut standings = Vec::new();
+        for node in self.among.clone() {
+            let Some(worth) = self.worth(candidates, node) else { continue };
+            // Of equally good ones the first is chosen: most others could not be better wherever they stand.
+            let at_least = best.map_or(i64::MIN, |(highest, _)| highest);
+            if worth.saturating_add(score::best_place(&self.profile)) <= at_least {
+                continue;
+            }
+            self.look(candidates, node, &mut standings);
+            if let Some(marks) = self.marks(&standings)
+                && worth.saturating_add(marks) > at_least
+            {
+                best = Some((worth.saturating_add(marks), node));
+            }
+        }
+        best.map(|(_, node)| node)
+    }
+
+    /// All that a candidate is worth; `None` if the pod cannot be there.
+    pub(super) fn score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
+        let (worth, mut standings) = (self.worth(candidates, node)?, Vec::new());
+        self.look(candidates, node, &mut standings);
+        Some(worth.saturating_add(self.marks(&standings)?))
+    }
+
+    /// What a candidate is worth by itself; `None` if the pod cannot be there.
+    pub(super) fn worth(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
+        candidates.count(1);
+        let candidate = &candidates.nodes[node];
+        let fits = candidate.fits(&self.needs)
+            && filter::by_node(self.spec, candidate.book).is_none()
+            && self.company.objection(candidate.book).is_none()
+            && self.volumes.objection(candidates, node).is_none();
+        fits.then(|| {
+            score::of_node(&self.profile, self.spec, candidate).saturating_add(score::of_company(
+                &self.profile,
+                self.company.liking(candidate.book),
+            ))
+        })
+    }
+
+    /// Whether the pod could be on a candidate if that had room.
+    pub(super) fn suits(&self, candidates: &Candidates<'_>, node: usize) -> bool {
+        filter::by_node(self.spec, candidates.nodes[node].book).is_none()
+            && self.volumes.objection(candidates, node).is_none()
+            && self.by_neighbours(candidates, node).is_none()
+    }
+
+    /// Why other pods keep the pod off a candidate, room aside.
+    fn by_neighbours(&self, candidates: &Candidates<'_>, node: usize) -> Option<&'static str> {
+        let objection =
+            |spread: &TopologySpread| spread.objection(spread.standing(candidates, node));
+        self.spreads
+            .iter()
+            .find_map(objection)
+            .or_else(|| self.company.objection(candidates.nodes[node].book))
+    }
+
+    /// Whether what keeps these pods off nodes keeps off all with their spec, whatever their labels and their namespace.
+    pub(super) fn speaks_for_its_spec(&self) -> bool {
+        self.company.allows_all()
+            && self.spec.claims.is_empty()
+            && self.spec.spread.iter().all(|spread| spread.when_unsatisfiable != "DoNotSchedule")
+    }
+
+    /// Finds where a candidate stands in each spread.
+    pub(super) fn look(
+        &self,
+        candidates: &Candidates<'_>,
+        node: usize,
+        standings: &mut Vec<NodeDomain>,
+    ) {
+        standings.clear();
+        standings.extend(self.spreads.iter().map(|spread| spread.standing(candidates, node)));
+    }
+
+    /// What a candidate that stands so is worth besides; `None` if a spread keeps the pod off it.
+    pub(super) fn marks(&self, standings: &[NodeDomain]) -> Option<i64> {
+        let spreads = || self.spreads.iter().zip(standings);
+        if spreads().any(|(spread, standing)| spread.objection(*standing).is_some()) {
+            return None;
+        }
+        Some(score::of_place(
+            &self.profile,
+            spreads().map(|(spread, standing)| spread.marks(*standing)),
+        ))
+    }
+
+    /// A pod, of this group or another, has been placed.
+    pub(super) fn placed(&mut self, candidates: &Candidates<'a>, pod: &'a Pod, node: usize) {
+        self.company.arrived(pod, candidates.nodes[node].book);
+        self.spreads.iter_mut().for_each(|spread| spread.placed(candidates, &pod.likeness, node));
+    }
+
+    /// Why no candidate will do, with how many of them have each reason.
+    pub(super) fn refusal(&self, candidates: &Candidates<'_>) -> String {
+        match &self.volumes.obstacle {
+            Some(obstacle) => {
+                format!("0/{} nodes are available: {obstacle}.", candidates.nodes.len())
+            }
+            None => unschedulable::message(candidates.nodes.len(), &self.reasons(candidates)),
+        }
+    }
+
+    /// What speaks against candidates, and against how many.
+    pub(super) fn reasons(&self, candidates: &Candidates<'_>) -> BTreeMap<Reason, usize> {
+        let mut reasons: BTreeMap<Reason, usize> = BTreeMap::new();
+        candidates.count(self.among.len());
+        let others = candidates.nodes.len() - self.among.len();
+        reasons.extend((others > 0).then(|| (filter::UNWANTED.into(), others)));
+        let mut note = |why: &str| match reasons.get_mut(why) {
+            Some(nodes) => *nodes += 1,
+            None => drop(reasons.insert(why.to_owned().into(), 1)),
+        };
+        let wants = filter::PodRequirements::of(&self.needs);
+        for node in self.among.clone() {
+            let candidate = &candidates.nodes[node];
+            let by_node = filter::by_node(self.spec, candidate.book);
+            let by_volumes = || self.volumes.objection(candidates, node).map(Reason::from);
+            if let Some(why) = by_node.or_else(by_volumes) {
+                note(&why);
+                continue;
+            }
+            let mut by_room = wants.unmet(candidate).peekable();
+            if by_room.peek().is_some() {
+                by_room.for_each(&mut note);
+            } else if let Some(why) = self.by_neighbours(candidates, node) {
+                note(why);
+            }
+        }
+        reasons
+    }
+}

@@ -1,0 +1,333 @@
+//! Spreading: keeping pods that are alike apart, over nodes, zones, or whatever a label names.
+//!
+//! A [`TopologySpread`] counts the like pods of each domain (the nodes that share a label's value). A hard one keeps a pod off a domain
+//! that would get too far ahead of the emptiest; a soft one is only a score. Pods of a workload that says nothing are spread
+//! softly over nodes and zones.
+//!
+//! What a spread thinks of a node depends on its [`NodeDomain`] alone, so it is asked about standings, of which there are few, and not about
+//! nodes. Within one pass like pods only come.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use podium_types::k8s::api::core::v1::TopologySpreadConstraint;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{
+    LabelSelector, LabelSelectorRequirement,
+};
+
+use super::candidates::Candidates;
+use super::{filter, node_affinity, score};
+use crate::cache::{Domain, Domains, HOSTNAME, ZONE};
+use crate::pod::{PodClass, Spec};
+use crate::selector::{is_empty, selects};
+
+/// A domain with more nodes than this has a standing of its own: when it gets a pod, that is another standing for each of them.
+const MANY: usize = 16;
+
+/// Which pods are alike.
+#[derive(Debug, Clone)]
+enum SpreadSelector {
+    /// Those that this one's controller manages.
+    Owned(Arc<PodClass>),
+    /// Those in a namespace that are selected.
+    Selected { namespace: Arc<str>, selector: LabelSelector },
+}
+
+impl SpreadSelector {
+    fn includes(&self, likeness: &PodClass) -> bool {
+        match self {
+            Self::Owned(like) => {
+                like.controller == likeness.controller && like.namespace == likeness.namespace
+            }
+            Self::Selected { namespace, selector } => {
+                likeness.namespace == *namespace
+                    && !is_empty(selector)
+                    && selects(selector, Some(&likeness.labels))
+            }
+        }
+    }
+}
+
+/// The domain that each candidate is in.
+enum Topology {
+    /// By a label that the books of the nodes have: its place in them.
+    Known(usize),
+    /// By any other.
+    Label(Vec<Option<Domain>>),
+}
+
+/// Where a node stands in a spread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum NodeDomain {
+    /// It lacks the label.
+    Unlabelled,
+    /// It is not counted.
+    Uncounted,
+    /// In a domain with many nodes.
+    In(Domain),
+    /// In one of few nodes, with so many like pods.
+    With(usize),
+}
+
+/// The like pods of each domain.
+pub(super) struct TopologySpread {
+    like: SpreadSelector,
+    topology: Topology,
+    /// Which candidates are not counted; empty if all are.
+    uncounted: Vec<bool>,
+    /// By domain, how many nodes are counted in it; empty where the world's books say so.
+    nodes: Vec<u32>,
+    /// By domain, its like pods.
+    pods: Vec<u32>,
+    /// How many domains have so many like pods.
+    sizes: BTreeMap<usize, usize>,
+    /// The most a domain may be ahead of the emptiest; `None` if this is only a wish.
+    max_skew: Option<i64>,
+    /// With fewer domains than this the emptiest counts as empty.
+    min_domains: usize,
+    counts_itself: bool,
+}
+
+/// The spreads that a pod asks for, or, if it is `spread_anyway`, those of its workload.
+pub(super) fn of(
+    candidates: &Candidates<'_>,
+    likeness: &Arc<PodClass>,
+    spec: &Spec,
+    spread_anyway: bool,
+) -> Vec<TopologySpread> {
+    if spec.spread.is_empty() {
+        if likeness.controller().is_none() || !spread_anyway {
+            return Vec::new();
+        }
+        let by = |place| TopologySpread {
+            counts_itself: true,
+            ..TopologySpread::new(
+                SpreadSelector::Owned(Arc::clone(likeness)),
+                Topology::Known(place),
+            )
+        };
+        return [by(0), by(1)].map(|spread| spread.counted(candidates)).into();
+    }
+    let constraints = spec.spread.iter();
+    constraints.map(|constraint| constrained(candidates, likeness, spec, constraint)).collect()
+}
+
+fn constrained(
+    candidates: &Candidates<'_>,
+    likeness: &Arc<PodClass>,
+    spec: &Spec,
+    constraint: &TopologySpreadConstraint,
+) -> TopologySpread {
+    let selector = with_label_keys(constraint, likeness);
+    let like = SpreadSelector::Selected { namespace: Arc::clone(&likeness.namespace), selector };
+    let topology = match constraint.topology_key.as_str() {
+        HOSTNAME => Topology::Known(0),
+        ZONE => Topology::Known(1),
+        key => {
+            let mut domains = Domains::default();
+            let labels = candidates.nodes.iter().map(|candidate| candidate.book.label(key));
+            Topology::Label(labels.map(|label| label.map(|it| domains.enter(it))).collect())
+        }
+    };
+    let min_domains = constraint.min_domains.and_then(|n| usize::try_from(n).ok());
+    let is_hard = constraint.when_unsatisfiable == "DoNotSchedule";
+    let spread = TopologySpread {
+        uncounted: uncounted(candidates, spec, constraint),
+        counts_itself: like.includes(likeness),
+        min_domains: min_domains.unwrap_or_default(),
+        max_skew: is_hard.then(|| i64::from(constraint.max_skew)),
+        ..TopologySpread::new(like, topology)
+    };
+    spread.counted(candidates)
+}
+
+/// The selector, narrowed to the pod's own values of the labels that the constraint names.
+fn with_label_keys(constraint: &TopologySpreadConstraint, likeness: &PodClass) -> LabelSelector {
+    let mut selector = constraint.label_selector.clone().unwrap_or_default();
+    for key in constraint.match_label_keys.iter().flatten() {
+        if let Some(value) = likeness.labels.get(key) {
+            selector.match_expressions.get_or_insert_default().push(LabelSelectorRequirement {
+                key: key.clone(),
+                operator: "In".to_owned(),
+                values: Some(vec![value.clone()]),
+            });
+        }
+    }
+    selector
+}
+
+/// The nodes that a constraint leaves out: those where the pod could not be anyhow.
+fn uncounted(
+    candidates: &Candidates<'_>,
+    spec: &Spec,
+    constraint: &TopologySpreadConstraint,
+) -> Vec<bool> {
+    let picky = !spec.node_selector.is_empty() || spec.affinity.node_affinity.is_some();
+    let by_affinity = picky && constraint.node_affinity_policy.as_deref() != Some("Ignore");
+    let by_taints = constraint.node_taints_policy.as_deref() == Some("Honor");
+    if !by_affinity && !by_taints {
+        return Vec::new();
+    }
+    let books = candidates.nodes.iter().map(|candidate| candidate.book);
+    let is_out = books.map(|book| {
+        let wanted = book.node.as_ref().is_some_and(|node| node_affinity::wants(spec, node));
+        (by_affinity && !wanted) || (by_taints && filter::by_node(spec, book).is_some())
+    });
+    is_out.collect()
+}
+
+impl TopologySpread {
+    fn new(like: SpreadSelector, topology: Topology) -> Self {
+        Self {
+            like,
+            topology,
+            uncounted: Vec::new(),
+            nodes: Vec::new(),
+            pods: Vec::new(),
+            sizes: BTreeMap::new(),
+            max_skew: None,
+            min_domains: 0,
+            counts_itself: false,
+        }
+    }
+
+    /// With the domains that there are and the like pods in them, those of this pass too.
+    fn counted(mut self, candidates: &Candidates<'_>) -> Self {
+        let most = match &self.topology {
+            Topology::Known(place) => candidates.world.nodes().places()[*place].end(),
+            Topology::Label(domains) => domains.len(),
+        };
+        self.pods = vec![0; most];
+        let domains = self.count_nodes(candidates);
+        let like = |likeness: &PodClass| self.like.includes(likeness);
+        let world = candidates.world;
+        let mut pods: Vec<(usize, usize)> = candidates.placed(like).collect();
+        match &self.like {
+            SpreadSelector::Owned(likeness) => {
+                let tallies = world.tallies_of(&likeness.namespace, &likeness.controller);
+                pods.extend(candidates.whereabouts(tallies.map(|(_, tally)| tally)));
+            }
+            SpreadSelector::Selected { namespace, selector } => {
+                let tallies = world.tallies_with(namespace, selector.match_labels.as_ref());
+                let tallies = tallies.filter(|(likeness, _)| like(likeness));
+                pods.extend(candidates.whereabouts(tallies.map(|(_, tally)| tally)));
+            }
+        }
+        candidates.count(pods.len());
+        let mut peopled = Vec::new();
+        for (node, pods) in pods {
+            let Some(domain) = self.domain(candidates, node) else { continue };
+            let there = &mut self.pods[domain.index()];
+            peopled.extend((*there == 0).then_some(domain));
+            *there = there.saturating_add(pods as u32);
+        }
+        self.sizes.extend(Some((0, domains - peopled.len())).filter(|(_, empty)| *empty > 0));
+        for domain in peopled {
+            *self.sizes.entry(self.pods[domain.index()] as usize).or_default() += 1;
+        }
+        self
+    }
+
+    /// Counts the nodes of each domain, unless the books have that; gives how many domains have any.
+    fn count_nodes(&mut self, candidates: &Candidates<'_>) -> usize {
+        if let Topology::Known(place) = self.topology
+            && self.uncounted.is_empty()
+        {
+            return candidates.world.nodes().places()[place].count();
+        }
+        candidates.count(candidates.nodes.len());
+        let mut nodes = vec![0_u32; self.pods.len()];
+        for domain in (0..candidates.nodes.len()).filter_map(|node| self.domain(candidates, node)) {
+            nodes[domain.index()] = nodes[domain.index()].saturating_add(1);
+        }
+        self.nodes = nodes;
+        self.nodes.iter().filter(|nodes| **nodes > 0).count()
+    }
+
+    fn nodes_in(&self, candidates: &Candidates<'_>, domain: Domain) -> usize {
+        match self.topology {
+            Topology::Known(place) if self.nodes.is_empty() => {
+                candidates.world.nodes().places()[place].nodes(domain)
+            }
+            Topology::Known(_) | Topology::Label(_) => self.nodes[domain.index()] as usize,
+        }
+    }
+
+    fn label(&self, candidates: &Candidates<'_>, node: usize) -> Option<Domain> {
+        match &self.topology {
+            Topology::Known(place) => candidates.nodes[node].book.places[*place],
+            Topology::Label(domains) => domains[node],
+        }
+    }
+
+    fn domain(&self, candidates: &Candidates<'_>, node: usize) -> Option<Domain> {
+        let out = self.uncounted.get(node).is_some_and(|out| *out);
+        self.label(candidates, node).filter(|_| !out)
+    }
+
+    /// Where a candidate stands now.
+    pub(super) fn standing(&self, candidates: &Candidates<'_>, node: usize) -> NodeDomain {
+        match self.domain(candidates, node) {
+            Some(domain) if self.nodes_in(candidates, domain) > MANY => NodeDomain::In(domain),
+            Some(domain) => NodeDomain::With(self.pods[domain.index()] as usize),
+            None if self.label(candidates, node).is_none() => NodeDomain::Unlabelled,
+            None => NodeDomain::Uncounted,
+        }
+    }
+
+    /// A pod has been placed on a candidate.
+    pub(super) fn placed(&mut self, candidates: &Candidates<'_>, likeness: &PodClass, node: usize) {
+        if !self.like.includes(likeness) {
+            return;
+        }
+        let Some(domain) = self.domain(candidates, node) else { return };
+        let pods = self.pods[domain.index()] as usize;
+        if let Some(domains) = self.sizes.get_mut(&pods) {
+            *domains -= 1;
+            if *domains == 0 {
+                self.sizes.remove(&pods);
+            }
+        }
+        self.pods[domain.index()] = self.pods[domain.index()].saturating_add(1);
+        *self.sizes.entry(pods + 1).or_default() += 1;
+    }
+
+    fn like_pods(&self, standing: NodeDomain) -> usize {
+        match standing {
+            NodeDomain::Unlabelled | NodeDomain::Uncounted => 0,
+            NodeDomain::In(domain) => self.pods[domain.index()] as usize,
+            NodeDomain::With(pods) => pods,
+        }
+    }
+
+    /// Why this keeps the pod off a node that stands so; `None` if it does not.
+    pub(super) fn objection(&self, standing: NodeDomain) -> Option<&'static str> {
+        let max_skew = self.max_skew?;
+        if standing == NodeDomain::Unlabelled {
+            return Some(
+                "node(s) didn't match pod topology spread constraints (missing required label)",
+            );
+        }
+        let domains: usize = self.sizes.values().sum();
+        let emptiest = if domains < self.min_domains { None } else { self.sizes.keys().next() };
+        let number = |pods: usize| i64::try_from(pods).unwrap_or(i64::MAX);
+        let after = number(self.like_pods(standing)).saturating_add(i64::from(self.counts_itself));
+        (after.saturating_sub(emptiest.map_or(0, |pods| number(*pods))) > max_skew)
+            .then_some("node(s) didn't match pod topology spread constraints")
+    }
+
+    /// Full marks for the emptiest domain, none for the fullest, and none for a node that is in no domain.
+    #[allow(clippy::arithmetic_side_effects, reason = "counts of pods, and `fullest` is not 0")]
+    pub(super) fn marks(&self, standing: NodeDomain) -> i64 {
+        let fullest = self.sizes.keys().next_back().copied().unwrap_or_default();
+        let number = |pods: usize| i64::try_from(pods).unwrap_or(i64::MAX);
+        match standing {
+            NodeDomain::Unlabelled | NodeDomain::Uncounted => 0,
+            NodeDomain::In(_) | NodeDomain::With(_) if fullest == 0 => score::FULL,
+            NodeDomain::In(_) | NodeDomain::With(_) => {
+                let fewer = fullest.saturating_sub(self.like_pods(standing));
+                score::FULL * number(fewer) / number(fullest)
+            }
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Why a pod is not placed, as it is told to the user.
+
+use std::collections::BTreeMap;
+
+use podium_types::k8s::api::core::v1::PodCondition;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
+use podium_types::{Now, Step};
+
+use super::filter::Reason;
+use crate::pod::{Pod, Unschedulable};
+
+const SCHEDULED: &str = "PodScheduled";
+
+/// `0/3 nodes are available: 1 node(s) had untolerated taint {k: v}, 2 Insufficient cpu.`
+pub(super) fn message(nodes: usize, reasons: &BTreeMap<Reason, usize>) -> String {
+    if nodes == 0 {
+        return "no nodes available to schedule pods".to_owned();
+    }
+    let mut parts: Vec<String> =
+        reasons.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+    parts.sort();
+    format!("0/{nodes} nodes are available: {}.", parts.join(", "))
+}
+
+/// The step that sets `PodScheduled` to false with this reason and message, unless the pod says so already.
+pub(super) fn tell(pod: &Pod, refusal: &Unschedulable, now: Now) -> Option<Step> {
+    if pod.refusal.as_deref() == Some(refusal) {
+        return None;
+    }
+    let mut all = pod.conditions();
+    let before = all.iter().find(|condition| condition.type_ == SCHEDULED);
+    let since = before.filter(|before| before.status == "False");
+    let since = since.and_then(|before| before.last_transition_time.clone());
+    let condition = PodCondition {
+        type_: SCHEDULED.to_owned(),
+        status: "False".to_owned(),
+        reason: Some(refusal.reason.clone()),
+        message: Some(refusal.message.clone()),
+        last_transition_time: Some(since.unwrap_or(Time(now.wall))),
+        observed_generation: pod.metadata.generation,
+        ..PodCondition::default()
+    };
+    all.retain(|condition| condition.type_ != SCHEDULED);
+    all.push(condition);
+    Some(pod.set_status(
+        &serde_json::json!({"conditions": all, "nominatedNodeName": refusal.nominated}),
+    ))
+}

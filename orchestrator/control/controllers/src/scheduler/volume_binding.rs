@@ -1,0 +1,309 @@
+//! What the claims of a pod mean for where it runs.
+//!
+//! A claim that has its volume keeps the pod to the nodes that reach it and, if it is for one writer, to the node of the pods that have it.
+//! A replicated volume is reached by the nodes whose copies are in sync.
+//! For a claim that waits for its first pod, the node is chosen together with the volume: a free one that the node reaches, or a
+//! new one that the provisioner is asked for by `selected-node`. The pod is bound when all its claims are; until then each pass finds
+//! the same node again, and keeps its room.
+//!
+//! A provisioner that cannot serve on a node gives it back. Then the nodes that would do are tried in turn, by name.
+//!
+//! A pod without claims pays for an empty list.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::{Now, ObjectKey, Step, restore_hold};
+
+use super::candidates::Candidates;
+use crate::cache::{Cache, Change, NodeInfo};
+use crate::object::TypedView;
+use crate::pod::{ClaimUse, Pod, Spec};
+use crate::storage::{self, Claim, Driver, NodeDrivers, Volume};
+use crate::volume_drivers::replicated;
+
+mod capacity;
+
+use capacity::AvailableStorage;
+
+/// What one pass has decided, which the world does not say yet.
+#[derive(Default)]
+pub(super) struct AssumedBindings<'a> {
+    /// The claims of the pods that it has placed or kept room for, and the places of their nodes.
+    used: BTreeMap<&'a ObjectKey, BTreeSet<usize>>,
+    /// The free volumes that it has given away.
+    given: BTreeSet<&'a ObjectKey>,
+    /// The claims that it has found a volume or a node for.
+    served: BTreeSet<&'a ObjectKey>,
+    /// Those of them that a provisioner is asked for.
+    asked: Vec<(&'a Claim, &'a Node)>,
+}
+
+impl<'a> AssumedBindings<'a> {
+    /// A pod has been placed, or room is kept for it.
+    pub(super) fn enter(&mut self, world: &'a Cache, pod: &'a Pod, node: usize) {
+        for claim in storage::claims_of(world, pod) {
+            self.used.entry(&claim.head.key).or_default().insert(node);
+        }
+    }
+}
+
+/// The claims of a pod.
+pub(super) struct Volumes<'a> {
+    /// Why the pod can be on no node at all.
+    pub(super) obstacle: Option<String>,
+    needs: Vec<ClaimRequirement<'a>>,
+}
+
+struct ClaimRequirement<'a> {
+    claim: &'a Claim,
+    /// The nodes of other pods that have it, unless it may be on all.
+    holders: BTreeSet<&'a str>,
+    state: State<'a>,
+    /// If its volume is replicated.
+    copies: Option<&'a ReplicatedVolume>,
+}
+
+enum State<'a> {
+    /// It has this volume, or is about to.
+    Has(&'a Volume),
+    /// A provisioner is asked for one on this node.
+    Asked(&'a str),
+    /// It waits for a node to be chosen.
+    Open(Box<AvailableStorage<'a>>),
+}
+
+/// What is to be done for a claim that waits: it gets this volume, or a new one.
+type BindingChoice<'a> = (&'a Claim, Option<&'a Volume>);
+
+/// What is to be done before a pod is bound.
+#[derive(Default)]
+pub(super) struct PreBind {
+    pub(super) steps: Vec<Step>,
+    /// Whether a provisioner has to make something.
+    pub(super) is_slow: bool,
+    pub(super) rest: Option<Duration>,
+}
+
+impl<'a> Volumes<'a> {
+    pub(super) fn new(world: &'a Cache, namespace: &str, spec: &Spec) -> Self {
+        match spec.claims.iter().map(|wanted| need(world, namespace, wanted)).collect() {
+            Ok(needs) => Self { obstacle: None, needs },
+            Err(obstacle) => Self { obstacle: Some(obstacle), needs: Vec::new() },
+        }
+    }
+
+    /// From now on it does not matter where replicated volumes have their copies.
+    pub(super) fn overlook_copies(&mut self) {
+        self.needs.iter_mut().for_each(|need| need.copies = None);
+    }
+
+    /// Whether all claims are bound.
+    pub(super) fn are_ready(&self) -> bool {
+        let is_ready = |it: &ClaimRequirement<'_>| {
+            matches!(it.state, State::Has(_)) && it.claim.phase == "Bound"
+        };
+        self.obstacle.is_none() && self.needs.iter().all(is_ready)
+    }
+
+    /// The node that a provisioner has given back.
+    pub(super) fn given_back(&self) -> Option<&'a str> {
+        let mut open = self.needs.iter().filter(|need| matches!(need.state, State::Open(_)));
+        open.find_map(|need| need.claim.provisioning.tried.as_ref()).map(|(node, _)| node.as_str())
+    }
+
+    /// Why the pod cannot be on a candidate.
+    pub(super) fn objection(
+        &self,
+        candidates: &Candidates<'_>,
+        node: usize,
+    ) -> Option<&'static str> {
+        if self.needs.is_empty() {
+            return self.obstacle.as_ref().map(|_| "node(s) cannot have the pod's claims");
+        }
+        self.choose(candidates, node).err()
+    }
+
+    fn choose(
+        &self,
+        candidates: &Candidates<'_>,
+        place: usize,
+    ) -> Result<Vec<BindingChoice<'a>>, &'static str> {
+        let (book, promises) = (candidates.nodes[place].book, &candidates.promises);
+        let node: &Node = book.node.as_ref().ok_or("node(s) were not ready")?;
+        let mut chosen: Vec<BindingChoice<'a>> = Vec::new();
+        for ClaimRequirement { claim, holders, state, copies } in &self.needs {
+            // A node that has it open goes on from the other copies when its own fails.
+            if copies.is_some_and(|it| it.in_sync().all(|copy| copy.node_name != *book.name))
+                && !holders.contains(&*book.name)
+            {
+                return Err("node(s) had no copy of a replicated volume that is in sync");
+            }
+            let placed = promises.used.get(&*claim.head.key);
+            if claim.is_for_one_pod() && (placed.is_some() || !holders.is_empty()) {
+                return Err("node(s) cannot have a ReadWriteOncePod claim that another pod has");
+            }
+            let is_elsewhere = placed.is_some_and(|nodes| !nodes.contains(&place))
+                || !(holders.is_empty() || holders.contains(&*book.name));
+            match state {
+                State::Has(volume) if !volume.reaches(node) => {
+                    return Err("node(s) had volume node affinity conflict");
+                }
+                State::Has(it)
+                    if is_elsewhere && it.unique_name.is_some() && !it.is_shared_by(claim) =>
+                {
+                    return Err("node(s) cannot have a ReadWriteOnce volume that another node has");
+                }
+                State::Has(_) => {}
+                State::Asked(selected) if *selected == &*book.name => {}
+                State::Open(_) if promises.served.contains(&*claim.head.key) && !is_elsewhere => {}
+                State::Open(offers) if !promises.served.contains(&*claim.head.key) => {
+                    let choice = offers.choose(claim, node, promises, &chosen)?;
+                    chosen.push((claim, choice));
+                }
+                State::Asked(_) | State::Open(_) => {
+                    return Err("node(s) were not the one that a volume is being made for");
+                }
+            }
+        }
+        self.by_drivers(candidates, place, book)?;
+        Ok(chosen)
+    }
+
+    /// Whether the node has the drivers, and each of them room for more volumes.
+    fn by_drivers(
+        &self,
+        candidates: &Candidates<'_>,
+        place: usize,
+        book: &NodeInfo,
+    ) -> Result<(), &'static str> {
+        let world = candidates.world;
+        let there = world
+            .named::<NodeDrivers>("", &book.name)
+            .map(|it| it.0.as_slice())
+            .unwrap_or_default();
+        for (driver, _) in self.needs.iter().filter_map(|need| driven(world, need.claim)) {
+            let most = match there.iter().find(|(name, _)| name == driver) {
+                None if world.named::<Driver>("", driver).is_some_and(|it| it.must_be_there) => {
+                    return Err("node(s) didn't have the CSI driver of a volume");
+                }
+                None | Some((_, None)) => continue,
+                Some((_, Some(most))) => *most,
+            };
+            let is_its = |(of, volume)| (of == driver).then_some(volume);
+            let arrivals = candidates.arrivals.iter().filter(|it| it.1 == place).map(|it| it.0);
+            let pods = book.pods().map(|pod| &**pod).filter(|pod| !pod.finished()).chain(arrivals);
+            let claims = pods.flat_map(|pod| storage::claims_of(world, pod));
+            let mut volumes: BTreeSet<&str> =
+                claims.filter_map(|it| is_its(driven(world, it)?)).collect();
+            // Those of pods that have left count until they are detached.
+            let prefix = format!("kubernetes.io/csi/{driver}^");
+            let listed = book.node.iter().flat_map(|node| storage::listed(node));
+            volumes.extend(listed.filter(|name| name.starts_with(&prefix)));
+            let before = volumes.len();
+            volumes.extend(self.needs.iter().filter_map(|need| is_its(driven(world, need.claim)?)));
+            if volumes.len() > most.max(before) {
+                return Err("node(s) exceed max volume count");
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds volumes for the claims that wait, on a candidate that has no [objection](Self::objection).
+    pub(super) fn prepare(
+        &self,
+        candidates: &mut Candidates<'a>,
+        place: usize,
+        now: Now,
+    ) -> PreBind {
+        let is_slow = self.needs.iter().any(|need| matches!(need.state, State::Asked(_)));
+        let mut preparation = PreBind { is_slow, ..PreBind::default() };
+        let book = candidates.nodes[place].book;
+        let (Ok(chosen), Some(node)) = (self.choose(candidates, place), &book.node) else {
+            return preparation;
+        };
+        preparation.rest = chosen.iter().filter_map(|(claim, _)| claim.pause(now)).max();
+        if preparation.rest.is_some() {
+            return preparation;
+        }
+        let promises = &mut candidates.promises;
+        for (claim, volume) in chosen {
+            promises.served.insert(&claim.head.key);
+            if let Some(volume) = volume {
+                promises.given.insert(&volume.head.key);
+                preparation.steps.push(volume.give_to(claim));
+            } else {
+                promises.asked.push((claim, node));
+                preparation.is_slow = true;
+                preparation.steps.push(claim.select(&book.name, now));
+            }
+        }
+        preparation
+    }
+}
+
+fn need<'a>(
+    world: &'a Cache,
+    namespace: &str,
+    wanted: &ClaimUse,
+) -> Result<ClaimRequirement<'a>, String> {
+    let said = |what: &str| format!("persistentvolumeclaim {:?} {what}", wanted.name);
+    let claim: &Claim =
+        world.named::<Claim>(namespace, &wanted.name).ok_or_else(|| said("not found"))?;
+    if !claim.serves(wanted) {
+        return Err(said("was not created for this pod"));
+    }
+    if claim.head.terminating {
+        return Err(said("is being deleted"));
+    }
+    let volume = if claim.volume.is_some() { claim.bound(world) } else { claim.reserved(world) };
+    if volume.is_some_and(|it| it.is_on_hold) {
+        return Err(said(restore_hold::EXPLANATION));
+    }
+    let waiting = claim.class(world).filter(|class| class.waits && claim.volume.is_none());
+    let state = match (volume, waiting, &claim.provisioning.node) {
+        (Some(volume), ..) => State::Has(volume),
+        (None, Some(_), Some(node)) => State::Asked(node),
+        (None, Some(class), None) => {
+            State::Open(Box::new(AvailableStorage::new(world, claim, class)))
+        }
+        (None, None, _) if claim.completed => return Err(said("has lost its volume")),
+        (None, None, _) => {
+            return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
+        }
+    };
+    let copies = volume.filter(|it| replicated::is_replicated(it));
+    let copies = copies
+        .map(|it| replicated::record_of(world, it).ok_or_else(|| said("has lost its volume")));
+    let copies = copies.transpose()?;
+    if volume.is_some_and(|it| it.is_shared_by(claim)) {
+        return Ok(ClaimRequirement { claim, holders: BTreeSet::new(), state, copies });
+    }
+    let is_on =
+        |pod: &&Pod| !pod.finished() && !storage::is_off(world.node(&pod.node).map(|it| &**it));
+    let holders = storage::users(world, claim).filter(is_on).map(|pod| &*pod.node).collect();
+    Ok(ClaimRequirement { claim, holders, state, copies })
+}
+
+/// The driver of a claim's volume, and what tells the volume from others; also before it is made.
+fn driven<'a>(world: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a str)> {
+    match claim.bound(world) {
+        Some(volume) => Some((&volume.csi.as_ref()?.0, volume.unique_name.as_ref()?)),
+        None => Some((claim.class(world)?.provisioner.as_ref()?, &claim.head.uid)),
+    }
+}
+
+/// Whether a change may let a pod with claims be placed.
+pub(super) fn matters(world: &Cache, change: &Change) -> bool {
+    let is_of_storage = change.sides().next().is_some_and(|object| match &object.view {
+        TypedView::Claim(_) | TypedView::Volume(_) | TypedView::Class(_) => true,
+        TypedView::Driver(_) | TypedView::NodeDrivers(_) | TypedView::Capacity(_) => true,
+        TypedView::ReplicatedVolume(_) => replicated::sync_changed(change),
+        TypedView::Node(node) => storage::listed(node).next().is_some(),
+        TypedView::Pod(pod) => !pod.spec.claims.is_empty() && pod.terminating(),
+        _ => false,
+    });
+    is_of_storage && world.waiting().any(|(_, spec, _)| !spec.claims.is_empty())
+}

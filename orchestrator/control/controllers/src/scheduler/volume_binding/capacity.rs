@@ -1,0 +1,122 @@
+//! Where a claim that waits for its first pod can get a volume: the free ones, and the room that its provisioner has left.
+
+use std::collections::BTreeMap;
+
+use podium_types::Quantity;
+use podium_types::k8s::api::core::v1::Node;
+
+use super::{AssumedBindings, BindingChoice};
+use crate::cache::Cache;
+use crate::storage::{Capacity, Claim, Class, Driver, IndexKey, Volume};
+use crate::volume_drivers;
+
+/// See the module.
+pub(super) struct AvailableStorage<'a> {
+    class: &'a Class,
+    free: ByLabel<'a, Volume>,
+    /// `None` if the provisioner does not tell.
+    room: Option<ByLabel<'a, Capacity>>,
+    /// The claims of the class that are being provisioned: what they will take is still told as free.
+    asked: Vec<(&'a Claim, &'a Node)>,
+}
+
+impl<'a> AvailableStorage<'a> {
+    pub(super) fn new(world: &'a Cache, claim: &Claim, class: &'a Class) -> Self {
+        let driver = class.provisioner.as_ref().and_then(|name| world.named::<Driver>("", name));
+        let room = driver.is_some_and(|driver| driver.tells_room).then(|| {
+            let all = world.linked::<Capacity>(&IndexKey::RoomFor(class.name.clone()));
+            ByLabel::new(all, |capacity| {
+                let (key, value) =
+                    capacity.nodes.as_ref()?.match_labels.as_ref()?.first_key_value()?;
+                Some((key, value))
+            })
+        });
+        let unbound = world.linked::<Claim>(&IndexKey::Unbound(class.name.clone()));
+        let asked =
+            unbound.filter_map(|it| Some((it, &**world.node(it.provisioning.node.as_ref()?)?)));
+        let asked = if room.is_some() { asked.collect() } else { Vec::new() };
+        Self { class, free: ByLabel::new(claim.offers(world).into_iter(), label_of), room, asked }
+    }
+
+    /// The smallest free volume that a node reaches; or `None`, if one can be made there. `chosen` is what the pod's other claims get.
+    pub(super) fn choose(
+        &self,
+        claim: &Claim,
+        node: &Node,
+        promises: &AssumedBindings<'_>,
+        chosen: &[BindingChoice<'_>],
+    ) -> Result<Option<&'a Volume>, &'static str> {
+        let is_taken = |volume: &Volume| {
+            promises.given.contains(&*volume.head.key)
+                || chosen.iter().filter_map(|it| it.1).any(|it| it.head.key == volume.head.key)
+        };
+        let free = self.free.near(node).filter(|volume| volume.reaches(node) && !is_taken(volume));
+        if let Some(volume) = free.min_by_key(|volume| volume.shape.size) {
+            return Ok(Some(volume));
+        }
+        if self.class.provisioner.is_none() {
+            return Err("node(s) didn't find available persistent volumes to bind");
+        }
+        if volume_drivers::refusal(claim, self.class).is_some() {
+            return Err("node(s) cannot have a claim that the driver of its class refuses");
+        }
+        if !self.class.allows(node) {
+            return Err("node(s) were outside the allowedTopologies of a StorageClass");
+        }
+        let Some(room) = &self.room else { return Ok(None) };
+        let holds = |capacity: &Capacity| {
+            let others =
+                self.asked.iter().chain(&promises.asked).filter(|it| capacity.is_for(it.1));
+            let own = chosen.iter().filter(|it| it.1.is_none()).map(|it| it.0);
+            let all =
+                others.map(|it| it.0).chain(own).filter(|it| it.shape.class == self.class.name);
+            let size = claim.shape.size;
+            let total = all.map(|it| it.shape.size).sum::<Quantity>() + size;
+            capacity.largest.or(capacity.free).is_some_and(|largest| size <= largest)
+                && capacity.free.is_none_or(|free| total <= free)
+        };
+        let has_room = room.near(node).any(|capacity| capacity.is_for(node) && holds(capacity));
+        if has_room { Ok(None) } else { Err("node(s) did not have enough free storage") }
+    }
+}
+
+/// A label and its value.
+type Label<'a> = (&'a String, &'a String);
+
+/// A label that every node has that reaches a volume.
+fn label_of(volume: &Volume) -> Option<Label<'_>> {
+    let [term] = volume.places.as_slice() else { return None };
+    term.match_expressions.iter().flatten().find_map(|it| match it.values.as_deref() {
+        Some([value]) if it.operator == "In" => Some((&it.key, value)),
+        _ => None,
+    })
+}
+
+/// Things of which most are for the nodes with one label. There may be some for each of thousands of nodes, and all nodes ask.
+struct ByLabel<'a, T> {
+    labelled: BTreeMap<&'a String, BTreeMap<&'a String, Vec<&'a T>>>,
+    others: Vec<&'a T>,
+}
+
+impl<'a, T> ByLabel<'a, T> {
+    fn new(all: impl Iterator<Item = &'a T>, label: impl Fn(&'a T) -> Option<Label<'a>>) -> Self {
+        let mut sorted = Self { labelled: BTreeMap::new(), others: Vec::new() };
+        for it in all {
+            match label(it) {
+                Some((key, value)) => {
+                    sorted.labelled.entry(key).or_default().entry(value).or_default().push(it);
+                }
+                None => sorted.others.push(it),
+            }
+        }
+        sorted
+    }
+
+    /// All that are for a node, and some that are not.
+    fn near(&self, node: &Node) -> impl Iterator<Item = &'a T> {
+        let labels = node.metadata.labels.as_ref();
+        let labelled =
+            self.labelled.iter().filter_map(move |(key, values)| values.get(labels?.get(*key)?));
+        labelled.flatten().chain(&self.others).copied()
+    }
+}

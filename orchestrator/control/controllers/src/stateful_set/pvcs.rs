@@ -1,0 +1,145 @@
+//! The claims of a StatefulSet: one for each template and ordinal, called `TEMPLATE-NAME-ORDINAL`, so that a name finds its bytes again.
+//!
+//! Nothing here deletes one. `persistentVolumeClaimRetentionPolicy` says who owns it, and the collector does the rest: the set owns it if
+//! it is to go with the set, and a pod that is scaled away if it is to go with that. The owner is written before the pod is deleted.
+
+use std::ops::Range;
+
+use podium_types::k8s::api::apps::v1::{StatefulSet, StatefulSetSpec};
+use podium_types::{ObjectKey, Step, object};
+use serde_json::{Value, json};
+
+use crate::cache::{Cache, Change};
+use crate::object::{Object, OwnerReference, Typed};
+use crate::plan::Plan;
+use crate::pod::Pod;
+use crate::storage::{Claim, claim_from, claim_key};
+use crate::workload::ownership::{reference_to, replace_references};
+use crate::workload::pods::{BURST, Workload};
+
+/// Those of one set.
+pub(super) struct Claims<'a> {
+    world: &'a Cache,
+    workload: Workload<'a>,
+    spec: &'a StatefulSetSpec,
+    templates: Vec<Value>,
+}
+
+/// The sets that the claim of a change may be of.
+pub(super) fn concerned(world: &Cache, change: &Change) -> Vec<ObjectKey> {
+    let stem = change.key.name.rsplit_once('-').filter(|_| change.key.resource == Claim::RESOURCE);
+    let Some((stem, _)) = stem else { return Vec::new() };
+    let names = stem.match_indices('-').map(|(at, _)| &stem[at + 1..]);
+    let keys = names.map(|name| ObjectKey::new(StatefulSet::RESOURCE, &change.key.namespace, name));
+    keys.filter(|key| world.object(key).is_some()).collect()
+}
+
+impl<'a> Claims<'a> {
+    pub(super) fn new(world: &'a Cache, workload: Workload<'a>, spec: &'a StatefulSetSpec) -> Self {
+        let templates = spec.volume_claim_templates.iter().flatten().map(|it| json!(it)).collect();
+        Self { world, workload, spec, templates }
+    }
+
+    /// Each template, with where its claim for an ordinal is.
+    fn of(&self, ordinal: usize) -> impl Iterator<Item = (&Value, ObjectKey)> {
+        let ObjectKey { namespace, name, .. } = &*self.workload.object.key;
+        let key = move |it: &Value| {
+            claim_key(namespace, &format!("{}-{name}-{ordinal}", object::name(it)))
+        };
+        self.templates.iter().map(move |template| (template, key(template)))
+    }
+
+    /// Makes the claims of an ordinal that are missing. Says whether a pod can have all of them: one that is about to go is waited for.
+    pub(super) fn provide(&self, ordinal: usize, plan: &mut Plan) -> bool {
+        let mut are_there = true;
+        for (template, key) in self.of(ordinal) {
+            if let Some(claim) = self.world.object(&key) {
+                are_there &= !self.is_doomed(claim);
+                continue;
+            }
+            let mut claim = claim_from(template, &key.namespace, &key.name);
+            for (label, value) in self.spec.selector.match_labels.iter().flatten() {
+                object::set_label(&mut claim, label, Some(value));
+            }
+            if let Some(owner) = self.owner(None) {
+                claim["metadata"]["ownerReferences"] = json!([owner]);
+            }
+            let notice =
+                self.workload.notice("SuccessfulCreate", format!("Created claim: {}", key.name));
+            plan.push_told(Step::Create { resource: Claim::RESOURCE, object: claim }, notice);
+            are_there = false;
+        }
+        are_there
+    }
+
+    /// Gives a template of a pod the volumes of an ordinal, in the place of those with their names.
+    pub(super) fn mount(&self, ordinal: usize, template: &mut Value) {
+        if self.templates.is_empty() {
+            return;
+        }
+        let claimed = self.of(ordinal).map(|(it, key)| {
+            json!({"name": object::name(it), "persistentVolumeClaim": {"claimName": key.name}})
+        });
+        let own = object::list_at(template, &["spec", "volumes"]).iter();
+        let own =
+            own.filter(|volume| self.templates.iter().all(|it| volume["name"] != object::name(it)));
+        let volumes: Value = claimed.chain(own.cloned()).collect();
+        template["spec"]["volumes"] = volumes;
+    }
+
+    /// The steps that give claims the owners that the policy asks for. `pods` are the set's, by ordinal.
+    pub(super) fn settle<'p>(
+        &self,
+        wanted: &Range<usize>,
+        pods: impl Iterator<Item = (usize, &'p Pod)>,
+    ) -> Vec<Step> {
+        if self.templates.is_empty() {
+            return Vec::new();
+        }
+        let of_pods = pods.flat_map(|(ordinal, pod)| {
+            let leaving = self.world.object(&pod.key).filter(|_| !wanted.contains(&ordinal));
+            let claims = self.of(ordinal).filter_map(|(_, key)| self.world.object(&key));
+            claims.filter_map(move |claim| self.give(claim, &pod.metadata.uid, self.owner(leaving)))
+        });
+        let steps: Vec<Step> = of_pods.take(BURST).collect();
+        if !steps.is_empty() || self.owner(None).is_some() {
+            return steps;
+        }
+        // Those of ordinals that have no pod any more must not go with the set either.
+        let owned = self.world.dependents(self.workload.object.uid());
+        let owned = owned.filter(|it| it.key.resource == Claim::RESOURCE);
+        owned.filter_map(|claim| self.give(claim, "", None)).take(BURST).collect()
+    }
+
+    /// Who is to own a claim, whose pod may be `leaving` for good.
+    fn owner(&self, leaving: Option<&Object>) -> Option<OwnerReference> {
+        let policy = self.spec.persistent_volume_claim_retention_policy.as_ref()?;
+        let deletes = |when: &Option<String>| when.as_deref() == Some("Delete");
+        let set = deletes(&policy.when_deleted).then_some(self.workload.object);
+        let owner = leaving.filter(|_| deletes(&policy.when_scaled)).or(set)?;
+        Some(OwnerReference { controller: None, ..reference_to(owner) })
+    }
+
+    /// The step that has a claim owned so, and neither by the set nor by the pod otherwise. One that another manages is left alone.
+    fn give(&self, claim: &Object, pod_uid: &str, owner: Option<OwnerReference>) -> Option<Step> {
+        let is_ours =
+            |it: &OwnerReference| [self.workload.object.uid(), pod_uid].contains(&&*it.uid);
+        let before = &claim.metadata.owners;
+        let is_foreign = claim.metadata.controller().is_some_and(|it| !is_ours(it));
+        if is_foreign || claim.terminating() || before.iter().filter(|it| is_ours(it)).eq(&owner) {
+            return None;
+        }
+        let after = before.iter().filter(|it| !is_ours(it)).cloned().chain(owner).collect();
+        Some(replace_references(&claim.key, claim.revision, &claim.metadata, after))
+    }
+
+    /// Whether a claim is deleted, or is about to be for the pod or the set that it was to go with.
+    fn is_doomed(&self, claim: &Object) -> bool {
+        let is_gone = |it: &OwnerReference| {
+            [Pod::KIND, StatefulSet::KIND].contains(&it.kind.as_str())
+                && self.world.by_uid(&it.uid).is_none()
+        };
+        let owners = &claim.metadata.owners;
+        claim.terminating() || (!owners.is_empty() && owners.iter().all(is_gone))
+    }
+}

@@ -1,0 +1,271 @@
+//! Which node may open which volume.
+//!
+//! ```text
+//!   a pod on the node has the claim ─► VolumeAttachment, if the driver needs one ─► attached ─► listed in status.volumesAttached
+//!   no pod has, and the node does not say that it is in use ─► not listed ─► VolumeAttachment deleted ─► detached, gone
+//! ```
+//!
+//! A node holds a volume from the first of these to the last, and a volume for one writer is held by one node. The node says that it
+//! uses a volume before it looks whether it is listed, in the same object: so either it finds the volume gone, or the write that would
+//! take it away is refused.
+//!
+//! No time takes a volume from a silent node, which may still be writing. An administrator does, by deleting the Node or by the taint
+//! `node.kubernetes.io/out-of-service`. A replicated volume is the exception, since whoever opens it fences the one before: it leaves a
+//! node that is given up as soon as its pods have.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
+use serde_json::json;
+
+use super::{Attachment, Claim, Driver, IndexKey, Volume, claims_of, is_off, listed, tell, users};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::object::{Object, Typed, TypedView};
+use crate::plan::Plan;
+use crate::planted_bugs::{self, Bug};
+use crate::pod::Pod;
+use crate::volume_drivers::replicated;
+
+const COMPONENT: &str = "attachdetach-controller";
+
+/// See the module. Its keys are the names of nodes, so that one write lists all volumes that have come.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AttachDetachController;
+
+impl Controller for AttachDetachController {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let mut nodes = BTreeSet::new();
+        if !is_alike(change) {
+            change.sides().for_each(|side| concerned(world, side, &mut nodes));
+        }
+        nodes.into_iter().map(|node| ObjectKey::new(Node::RESOURCE, "", node)).collect()
+    }
+
+    fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
+        vec![ObjectKey::new(Node::RESOURCE, "", node)]
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let node = world.node(&key.name).map(|node| &**node);
+        let before: BTreeSet<&str> = node.into_iter().flat_map(listed).collect();
+        let mut dock = NodeAttachments {
+            world,
+            name: &key.name,
+            node,
+            listed: before.clone(),
+            plan: Plan::nothing(),
+        };
+        let wanted = dock.wanted();
+        dock.let_go(&wanted);
+        for (name, wish) in &wanted {
+            dock.bring(name, wish);
+        }
+        if let Some(object) = world.object(key).filter(|_| dock.listed != before) {
+            dock.plan.push(list(object, &dock.listed));
+        }
+        dock.plan
+    }
+
+    /// One for all: a node is given a volume on a world that has all that other nodes were given.
+    fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
+        ObjectKey::new(Attachment::RESOURCE, "", "")
+    }
+}
+
+/// Whether a pod or a Node has changed in nothing that matters here, as they mostly do.
+fn is_alike(change: &Change) -> bool {
+    if let Some((before, after)) = change.before::<Node>().zip(change.after::<Node>()) {
+        let (before, after): (&Node, &Node) = (before, after);
+        return listed(before).eq(listed(after))
+            && in_use(before).eq(in_use(after))
+            && is_off(Some(before)) == is_off(Some(after))
+            && before.metadata.labels == after.metadata.labels;
+    }
+    let state = |pod: &Pod| (pod.bound(), pod.finished(), pod.terminating(), pod.is_shut_down());
+    let pods = change.before::<Pod>().zip(change.after::<Pod>());
+    pods.is_some_and(|(before, after)| state(before) == state(after))
+}
+
+/// The nodes that an object is about, and those that may be waiting for what it holds.
+fn concerned<'a>(world: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a str>) {
+    let called = |name: &str| world.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+    let is_awaited = |name: &&str| !is_shared(world, name);
+    let mut volumes: Vec<&Volume> = Vec::new();
+    match &object.view {
+        TypedView::Pod(pod) if pod.bound() && !pod.spec.claims.is_empty() => {
+            nodes.insert(&pod.node);
+        }
+        TypedView::Claim(claim) => {
+            let pods = world.linked::<Pod>(&IndexKey::Uses((*claim.head.key).clone()));
+            nodes.extend(pods.filter(|pod| pod.bound()).map(|pod| &*pod.node));
+        }
+        TypedView::Volume(volume) => {
+            volumes.extend(volume.unique_name.iter().flat_map(|it| called(it)))
+        }
+        TypedView::Attachment(attachment) => {
+            nodes.insert(&attachment.node);
+            let name = attachment.of_cluster(world).and_then(|it| it.unique_name.as_deref());
+            volumes.extend(name.into_iter().filter(is_awaited).flat_map(called));
+        }
+        TypedView::Node(node) => {
+            nodes.insert(&object.key.name);
+            volumes.extend(listed(node).filter(is_awaited).flat_map(called));
+        }
+        TypedView::Driver(_) => nodes.extend(world.nodes().all().map(|(_, book)| &*book.name)),
+        _ => {}
+    }
+    if let TypedView::Volume(volume) = &object.view {
+        nodes.extend(volume.unique_name.iter().flat_map(|name| holders(world, name)));
+        volumes.push(volume);
+    }
+    let claims = volumes.into_iter().filter_map(|volume| volume.claim(world));
+    nodes.extend(claims.flat_map(|claim| users(world, claim)).map(|pod| &*pod.node));
+}
+
+fn in_use(node: &Node) -> impl Iterator<Item = &str> {
+    node.status.iter().flat_map(|status| status.volumes_in_use.iter().flatten()).map(String::as_str)
+}
+
+/// The nodes that hold the volume of a unique name.
+fn holders<'a>(world: &'a Cache, name: &str) -> BTreeSet<&'a str> {
+    let listing = world.linked::<Node>(&IndexKey::Lists(name.to_owned()));
+    let volumes = world.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+    let attachments = volumes
+        .flat_map(|it| world.linked::<Attachment>(&IndexKey::Attaches(it.head.key.name.clone())));
+    let listing = listing.filter_map(|node| node.metadata.name.as_deref());
+    listing.chain(attachments.map(|attachment| attachment.node.as_str())).collect()
+}
+
+/// A volume that pods of a node have.
+struct DesiredAttachment<'a> {
+    volume: &'a Volume,
+    is_shared: bool,
+    /// Those that are not ending. For the others a volume stays, and none is brought.
+    pods: Vec<&'a Pod>,
+}
+
+/// One node, as one plan finds and leaves it.
+struct NodeAttachments<'a> {
+    world: &'a Cache,
+    name: &'a str,
+    node: Option<&'a Node>,
+    listed: BTreeSet<&'a str>,
+    plan: Plan,
+}
+
+impl<'a> NodeAttachments<'a> {
+    /// By their unique names.
+    fn wanted(&self) -> BTreeMap<&'a str, DesiredAttachment<'a>> {
+        let (world, mut wanted) = (self.world, BTreeMap::<_, DesiredAttachment<'a>>::new());
+        let Some(node) = self.node.filter(|node| !is_off(Some(node))) else { return wanted };
+        for pod in world.pods_on(self.name).filter(|pod| !pod.finished() && !pod.is_shut_down()) {
+            for volume in claims_of(world, pod).filter_map(|claim| claim.bound(world)) {
+                let Some(name) = volume.unique_name.as_deref() else { continue };
+                if volume.reaches(node) || self.listed.contains(name) {
+                    let new = || DesiredAttachment {
+                        volume,
+                        is_shared: is_shared(world, name),
+                        pods: Vec::new(),
+                    };
+                    wanted
+                        .entry(name)
+                        .or_insert_with(new)
+                        .pods
+                        .extend(pod.active().then_some(&**pod));
+                }
+            }
+        }
+        wanted
+    }
+
+    /// Whether the node may have the volume open.
+    fn uses(&self, name: &str) -> bool {
+        let says = self.node.is_some_and(|node| in_use(node).any(|it| it == name));
+        let is_fenced = || {
+            let mut volumes = self.world.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+            replicated::is_given_up(self.world, self.name) && volumes.any(replicated::is_replicated)
+        };
+        says && !is_off(self.node) && !is_fenced() && !planted_bugs::active(Bug::DetachWhileInUse)
+    }
+
+    fn let_go(&mut self, wanted: &BTreeMap<&str, DesiredAttachment<'_>>) {
+        let world = self.world;
+        let is_kept = |name: &str| wanted.contains_key(name) || self.uses(name);
+        let attachments = world.linked::<Attachment>(&IndexKey::AttachesTo(self.name.to_owned()));
+        let left = attachments.filter(|attachment| {
+            let name = attachment.of_cluster(world).and_then(|it| it.unique_name.as_deref());
+            !attachment.head.terminating
+                && name.is_some_and(|it| !is_kept(it) && !self.listed.contains(it))
+        });
+        let left = left.filter_map(|attachment| world.object(&attachment.head.key));
+        let steps: Vec<Step> = left.map(|object| object.delete(Propagation::Background)).collect();
+        let kept = self.listed.iter().copied().filter(|name| is_kept(name)).collect();
+        self.listed = kept;
+        self.plan.steps.extend(steps);
+    }
+
+    fn bring(&mut self, name: &'a str, wish: &DesiredAttachment<'a>) {
+        let (world, volume) = (self.world, wish.volume);
+        let shown = &volume.head.key.name;
+        if wish.pods.is_empty() {
+            return;
+        }
+        let is_elsewhere = || holders(world, name).iter().any(|holder| *holder != self.name);
+        if !wish.is_shared && !self.listed.contains(name) && is_elsewhere() {
+            let why = "Volume is already exclusively attached to one node and can't be attached to another";
+            return self.tell(wish, &format!("Multi-Attach error for volume {shown:?} {why}"));
+        }
+        // Nobody would attach a volume of a built-in driver whose CSIDriver is deleted.
+        let attaches = |driver: &&String| {
+            !crate::volume_drivers::is_built_in(driver)
+                && world.named::<Driver>("", driver).is_none_or(|it| it.attaches)
+        };
+        let driver = volume.csi.as_ref().map(|(driver, _)| driver).filter(attaches);
+        let Some((driver, called)) = driver.zip(volume.attachment_name(self.name)) else {
+            self.listed.insert(name);
+            return;
+        };
+        match world.named::<Attachment>("", &called) {
+            None => self.plan.steps.push(Step::Create {
+                resource: Attachment::RESOURCE,
+                object: json!({
+                    "apiVersion": "storage.k8s.io/v1", "kind": Attachment::KIND, "metadata": {"name": called},
+                    "spec": {"attacher": driver, "nodeName": self.name, "source": {"persistentVolumeName": shown}},
+                }),
+            }),
+            Some(attachment) if attachment.head.terminating => {}
+            Some(attachment) if attachment.is_attached => self.listed.extend([name]),
+            Some(attachment) => {
+                if let Some(error) = &attachment.error {
+                    self.tell(wish, &format!("AttachVolume.Attach failed for volume {shown:?} : {error}"));
+                }
+            }
+        }
+    }
+
+    fn tell(&mut self, wish: &DesiredAttachment<'_>, message: &str) {
+        for pod in &wish.pods {
+            let word = (Severity::Warning, "FailedAttachVolume", message.to_owned());
+            self.plan.reports.extend(tell(self.world, &pod.key, COMPONENT, word).reports);
+        }
+    }
+}
+
+/// Whether all claims of these bytes let several nodes open them.
+fn is_shared(world: &Cache, name: &str) -> bool {
+    let mut volumes = world.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+    volumes.all(|volume| volume.claim(world).is_none_or(|claim: &Claim| volume.is_shared_by(claim)))
+}
+
+/// The step that lists these volumes, if the node has said nothing since.
+fn list(node: &Object, names: &BTreeSet<&str>) -> Step {
+    let all: Vec<_> = names.iter().map(|name| json!({"name": name, "devicePath": ""})).collect();
+    let attached = Some(all).filter(|all| !all.is_empty());
+    node.patch(Some("status"), json!({"status": {"volumesAttached": attached}}))
+}

@@ -1,0 +1,74 @@
+//! The phases of a volume, and what becomes of it when its claim is gone.
+//!
+//! A volume that has had a claim is `Released`, and no other claim gets it: it has somebody's bytes. Its driver deletes it then, if its
+//! policy says so. The world has every object, and a claim is older than any mention of its uid: so one that is not there is gone.
+
+use podium_types::storage::BOUND_BY_CONTROLLER;
+use podium_types::{Now, ObjectKey, Step};
+use serde_json::json;
+
+use super::binding::COMPONENT;
+use super::{Claim, IndexKey, Volume};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::planted_bugs::{self, Bug};
+
+/// See the module. Its keys are volumes.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Reclaimer;
+
+impl Controller for Reclaimer {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        if change.key.resource == Claim::RESOURCE {
+            let kept = world.linked::<Volume>(&IndexKey::KeptFor((*change.key).clone()));
+            return kept.map(|volume| (*volume.head.key).clone()).collect();
+        }
+        change.after::<Volume>().map(|_| (*change.key).clone()).into_iter().collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
+        let step = world.get::<Volume>(key).and_then(|volume| next(world, volume, now));
+        Plan::of(step.into_iter().collect())
+    }
+}
+
+fn next(world: &Cache, volume: &Volume, now: Now) -> Option<Step> {
+    let enter = |phase: &str, failure: Option<&str>| {
+        let status = json!({
+            "phase": phase, "lastPhaseTransitionTime": now.time(),
+            "reason": failure.map(|_| "VolumeFailedDelete"), "message": failure,
+        });
+        (volume.phase != phase)
+            .then(|| volume.head.patch(Some("status"), json!({"status": status})))
+    };
+    let free = || {
+        let notes = json!({"annotations": {BOUND_BY_CONTROLLER: null}});
+        Some(volume.head.patch(None, json!({"metadata": notes, "spec": {"claimRef": null}})))
+    };
+    if !matches!(volume.kept_for, Some((_, Some(_)))) {
+        return enter("Available", None);
+    }
+    let Some(claim) = volume.claim(world) else {
+        let has_no_driver = volume.csi.is_none() && !volume.was_provisioned;
+        return if planted_bugs::active(Bug::OfferReleasedVolume) {
+            free()
+        } else if volume.is_deleted_after && has_no_driver {
+            enter("Failed", Some("no driver deletes this volume: delete it and its bytes by hand"))
+        } else {
+            enter("Released", None)
+        };
+    };
+    // Of two volumes that were kept for one claim, the other has won. Nothing was ever written to this one.
+    match claim.volume.as_ref()? {
+        name if *name == volume.head.key.name => enter("Bound", None),
+        _ if volume.was_provisioned && volume.is_deleted_after => enter("Released", None),
+        _ if volume.was_chosen => free(),
+        _ => Some(volume.head.patch(None, json!({"spec": {"claimRef": {"uid": null}}}))),
+    }
+}

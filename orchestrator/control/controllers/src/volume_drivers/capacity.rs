@@ -1,0 +1,105 @@
+//! A CSIStorageCapacity for each class of `local.podium.dev` or `replicated.podium.dev` and each machine that has told of its room.
+//!
+//! Keys stand for pairs: the class in the place of a namespace, and the node.
+
+use podium_types::kinds::podium::allotment::DiskCapacity;
+use podium_types::names::derived;
+use podium_types::{Machine, Now, ObjectKey, Propagation, Step};
+use serde_json::json;
+
+use super::{is_on_disks, quantity};
+use crate::cache::{Cache, Change, HOSTNAME};
+use crate::controller::Controller;
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::storage::{Capacity, Class};
+
+const NAMESPACE: &str = "kube-system";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CapacityController;
+
+impl Controller for CapacityController {
+    fn name(&self) -> &'static str {
+        "disk-surveyor"
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let pair = |class: &str, node: &str| ObjectKey::new(Capacity::RESOURCE, class, node);
+        let name = change.key.name.as_str();
+        if room_changed(change) {
+            let classes = world.all::<Class>().filter(|(_, class)| takes_room(class));
+            return classes.map(|(class, _)| pair(&class.name, name)).collect();
+        }
+        if change.sides_of::<Class>().any(|class| takes_room(class)) {
+            return world.all::<Machine>().map(|(node, _)| pair(name, &node.name)).collect();
+        }
+        let told = change.sides_of::<Capacity>().filter_map(|it| {
+            Some(pair(&it.class, it.nodes.as_ref()?.match_labels.as_ref()?.get(HOSTNAME)?))
+        });
+        told.collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let (class, node) = (key.namespace.as_str(), key.name.as_str());
+        let name = format!("local-{}", derived::digest(&[class, node]));
+        let told =
+            world.whole::<Capacity>(&ObjectKey::new(Capacity::RESOURCE, NAMESPACE, name.clone()));
+        let pair = world
+            .named::<Machine>("", node)
+            .zip(world.named::<Class>("", class).filter(|it| takes_room(it)));
+        let sizes = pair.and_then(|(machine, class)| {
+            let all = rooms(machine, disk_of(class)).fold(0, u64::saturating_add);
+            Some((quantity(all), quantity(rooms(machine, disk_of(class)).max()?)))
+        });
+        let Some((free, largest)) = sizes else {
+            return Plan::of(
+                told.map(|(object, _)| object.delete(Propagation::Background))
+                    .into_iter()
+                    .collect(),
+            );
+        };
+        let mut object =
+            json!({"capacity": free.to_string(), "maximumVolumeSize": largest.to_string()});
+        Plan::of(vec![match told {
+            Some((_, told)) if (told.free, told.largest) == (Some(free), Some(largest)) => {
+                return Plan::nothing();
+            }
+            Some((told, _)) => told.patch(None, object),
+            None => {
+                object["apiVersion"] = json!("storage.k8s.io/v1");
+                object["kind"] = json!(Capacity::KIND);
+                object["metadata"] = json!({"namespace": NAMESPACE, "name": name});
+                object["storageClassName"] = json!(class);
+                object["nodeTopology"] = json!({"matchLabels": {HOSTNAME: node}});
+                Step::Create { resource: Capacity::RESOURCE, object }
+            }
+        }])
+    }
+}
+
+/// The bytes that are left on a disk of a machine; on each, if none is named.
+pub(super) fn rooms<'a>(machine: &'a Machine, disk: &'a str) -> impl Iterator<Item = u64> {
+    let usable = said(machine).iter().filter(move |room| disk.is_empty() || disk == room.disk);
+    usable.map(|room| room.bytes)
+}
+
+/// The disk that a class names; empty if it names none.
+pub(super) fn disk_of(class: &Class) -> &str {
+    class.terms.parameters.get("disk").map_or("", String::as_str)
+}
+
+pub(super) fn room_changed(change: &Change) -> bool {
+    let [before, after] =
+        [change.before::<Machine>(), change.after()].map(|it| it.map(|it| said(it)));
+    before.unwrap_or_default() != after.unwrap_or_default()
+}
+
+fn said(machine: &Machine) -> &[DiskCapacity] {
+    machine.status.as_ref().map(|status| status.room.as_slice()).unwrap_or_default()
+}
+
+fn takes_room(class: &Class) -> bool {
+    class.provisioner.as_deref().is_some_and(is_on_disks)
+}

@@ -1,0 +1,80 @@
+//! The end of a volume that a built-in driver has made: by the policy `Delete` its bytes go first, by `Retain` they stay.
+
+use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
+
+use super::{BackingVolume, POLICY_PROTECTION, handle_of, touched, volumes_of};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::garbage_collector::remove_finalizer;
+use crate::object::Object;
+use crate::plan::Plan;
+use crate::planted_bugs::{self, Bug};
+use crate::storage::{Claim, IndexKey, Volume, tell};
+
+const COMPONENT: &str = "disk-deleter";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Deleter;
+
+impl Controller for Deleter {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let named =
+            touched(world, change).into_iter().flat_map(|(name, _)| volumes_of(world, name));
+        let left = change.before::<Claim>().filter(|_| change.after.is_none()).into_iter();
+        let left =
+            left.flat_map(|_| world.linked::<Volume>(&IndexKey::KeptFor((*change.key).clone())));
+        let all = named.chain(left).chain(change.after::<Volume>().map(|it| &**it));
+        all.filter(|it| handle_of(it).is_some()).map(|it| (*it.head.key).clone()).collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let found =
+            world.whole::<Volume>(key).and_then(|(object, it)| Some((object, it, handle_of(it)?)));
+        let Some((object, volume, handle)) = found else { return Plan::nothing() };
+        let step = match (BackingVolume::named(world, handle), is_due(world, volume)) {
+            (Some((order, _)), true) if !order.terminating() => {
+                Some(order.delete(Propagation::Background))
+            }
+            (Some((_, it)), true) => {
+                let Some(why) = it.complaint().filter(|_| it.is_to_be_erased()) else {
+                    return Plan::nothing();
+                };
+                return tell(world, key, COMPONENT, (Severity::Warning, "VolumeFailedDelete", why));
+            }
+            (None, true) if !object.terminating() => Some(object.delete(Propagation::Background)),
+            // Until the Allotment knows that it is in use, this volume is all that says so.
+            (Some((_, it)), false) if !it.made_for().is_empty() => None,
+            (Some(_), false) if may_become_due(volume) => None,
+            (_, _) => let_go(object),
+        };
+        Plan::of(step.into_iter().collect())
+    }
+}
+
+/// Whether its bytes are to go. The phase alone is not enough: it is a moment behind an administrator who gives the volume to a claim.
+pub(super) fn is_due(world: &Cache, volume: &Volume) -> bool {
+    if volume.head.terminating && planted_bugs::active(Bug::EraseWithDeletedVolume) {
+        return true;
+    }
+    let has_another =
+        |claim: &Claim| claim.volume.as_ref().is_some_and(|name| *name != volume.head.key.name);
+    may_become_due(volume)
+        && volume.phase == "Released"
+        && volume.claim(world).is_none_or(has_another)
+}
+
+fn may_become_due(volume: &Volume) -> bool {
+    volume.was_provisioned
+        && volume.is_deleted_after
+        && matches!(volume.kept_for, Some((_, Some(_))))
+}
+
+fn let_go(volume: &Object) -> Option<Step> {
+    let waits = volume.terminating() && volume.metadata.has_finalizer(POLICY_PROTECTION);
+    waits.then(|| remove_finalizer(volume, POLICY_PROTECTION))
+}

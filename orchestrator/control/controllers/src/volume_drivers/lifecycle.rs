@@ -1,0 +1,141 @@
+//! The life of an Allotment or a ReplicatedVolume, and the one place where bytes are ordered to be erased.
+//!
+//! ```text
+//!   made for somebody ──(a volume or a snapshot holds it)──► in use ──(deleted)──┐
+//!           └──(that somebody is gone, or served otherwise)──► deleted ──────────┴──(nobody holds or copies it)──► erase ──► gone
+//! ```
+//!
+//! One that was used and is no longer referenced is kept: its volume had the policy `Retain`. Nothing is erased while a node may have it mounted.
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::{Now, ObjectKey, Propagation, Step, restore_hold};
+use serde_json::json;
+
+use super::{
+    BYTES_PROTECTION, BackingVolume, data_source, deleter, handle_for, handle_of, messenger,
+    snapshotter, touched, unique_names, volumes_of,
+};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::garbage_collector::remove_finalizer;
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::scheduler::filter;
+use crate::storage::{Claim, IndexKey, Volume, listed};
+use crate::volume_snapshot::Content;
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct VolumeLifecycle;
+
+impl Controller for VolumeLifecycle {
+    fn name(&self) -> &'static str {
+        "allotment-controller"
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let own = touched(world, change).into_iter().flat_map(|(name, it)| [name, it.source()]);
+        let of_volumes = change.sides_of::<Volume>().filter_map(|it| handle_of(it));
+        let ordered = change.sides_of::<ReplicatedVolume>().flat_map(|it| &it.spec.snapshot);
+        let named = own.chain(of_volumes).chain(ordered.map(|it| it.name.as_str()));
+        let mut names: Vec<String> = named.map(str::to_owned).collect();
+        names.extend(
+            change.sides_of::<Claim>().flat_map(|it| [handle_for(it), data_source::go_between(it)]),
+        );
+        names.extend(
+            change.sides().filter_map(Content::of).map(|it| snapshotter::allotment_of(&it)),
+        );
+        names.extend(detached(change).map(str::to_owned));
+        let found = names.iter().filter_map(|name| BackingVolume::named(world, name));
+        found.map(|(object, _)| (*object.key).clone()).collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let step =
+            world.object(key).and_then(|object| next(world, object, BackingVolume::of(object)?));
+        Plan::of(step.into_iter().collect())
+    }
+}
+
+fn next(world: &Cache, object: &Object, holding: BackingVolume<'_>) -> Option<Step> {
+    let (name, made_for) = (&object.key.name, holding.made_for());
+    let respec = |spec| Some(object.patch(None, json!({"spec": spec})));
+    if holding.is_to_be_erased() {
+        if holding.is_erased(world) {
+            return match object.terminating() {
+                true => object
+                    .metadata
+                    .has_finalizer(BYTES_PROTECTION)
+                    .then(|| remove_finalizer(object, BYTES_PROTECTION)),
+                false => Some(object.delete(Propagation::Background)),
+            };
+        }
+    } else if !made_for.is_empty() && is_held(world, name, holding) {
+        return respec(json!({"madeFor": null}));
+    } else if object.terminating() {
+        if !is_held(world, name, holding)
+            && !is_in_a_copying(world, name, holding)
+            && !is_attached(world, name)
+        {
+            // The original cluster of a restore may still use the directory: only the object is deleted.
+            if object.metadata.labels.contains_key(restore_hold::LABEL) {
+                let is_protected = object.metadata.has_finalizer(BYTES_PROTECTION);
+                return is_protected.then(|| remove_finalizer(object, BYTES_PROTECTION));
+            }
+            return respec(json!({"erase": true}));
+        }
+    } else if !made_for.is_empty() && !is_awaited(world, name, made_for) {
+        return Some(object.delete(Propagation::Background));
+    }
+    let BackingVolume::Single(Allotment { spec, status, .. }) = holding else { return None };
+    let has_work = spec.erase || !status.was_made() || status.bytes < spec.bytes;
+    let is_ready = world.node(&spec.node_name).is_some_and(|node| filter::ready(node));
+    if spec.nfs.is_some() && has_work && !is_ready {
+        return respec(json!({"nodeName": messenger(world)?}));
+    }
+    None
+}
+
+fn is_held(world: &Cache, name: &str, holding: BackingVolume<'_>) -> bool {
+    let is_snapshot = matches!(holding, BackingVolume::Single(it) if it.spec.snapshot);
+    let mut contents = Content::all(world).take_while(|_| is_snapshot);
+    volumes_of(world, name).any(|volume| !deleter::is_due(world, volume))
+        || contents.any(|content| snapshotter::holds(&content, name))
+}
+
+/// Whether a node may have the volume mounted. A pod and its claim can be gone before the node has unstaged the volume, but it stays
+/// in `volumesAttached` until it has left `volumesInUse`, or the node is fenced.
+fn is_attached(world: &Cache, handle: &str) -> bool {
+    unique_names(handle).any(|name| world.linked::<Node>(&IndexKey::Lists(name)).next().is_some())
+}
+
+/// The handles of the volumes that a change removes from a Node's `volumesAttached`.
+fn detached(change: &Change) -> impl Iterator<Item = &str> {
+    let after = change.after::<Node>();
+    let before = change.before::<Node>().into_iter().flat_map(|node| listed(node));
+    let removed =
+        before.filter(move |name| after.is_none_or(|node| listed(node).all(|it| it != *name)));
+    removed.filter_map(|name| Some(name.split_once('^')?.1))
+}
+
+/// Whether something is still to be filled from it, or a replicated volume is ordered to fill it.
+fn is_in_a_copying(world: &Cache, name: &str, holding: BackingVolume<'_>) -> bool {
+    let link = IndexKey::CopyOf(name.to_owned());
+    let singles = world.linked::<Allotment>(&link).map(BackingVolume::Single);
+    let mut copies = singles.chain(world.linked(&link).map(BackingVolume::Replicated));
+    let source = world.named::<ReplicatedVolume>("", holding.source());
+    copies.any(BackingVolume::needs_source)
+        || source.and_then(|it| it.spec.snapshot.as_ref()).is_some_and(|it| it.name == name)
+}
+
+/// Whether the claim or the content with this uid may still take it.
+fn is_awaited(world: &Cache, name: &str, uid: &str) -> bool {
+    world.by_uid(uid).is_some_and(|object| {
+        let taken = Claim::of(&object.view).and_then(|claim| claim.volume.as_deref());
+        // A replicated volume that is restored waits for the snapshot that it begins as.
+        let is_filled = BackingVolume::of(object).is_some_and(|it| !it.needs_source());
+        !object.terminating() && !is_filled && taken.is_none_or(|volume| volume == name)
+    })
+}

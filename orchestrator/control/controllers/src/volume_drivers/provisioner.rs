@@ -1,0 +1,362 @@
+//! From a claim to its volume: the bytes are ordered of a node, and the volume is made when they are there.
+//!
+//! Allotment and volume are both called `pvc-<uid of the claim>`. A node that has no room gives the claim back to the scheduler. A copy
+//! lies where its source does, so it waits for no pod: the pod follows it. A claim that no node could serve has none selected: it would
+//! count against that node's room for ever.
+//!
+//! Of a replicated volume, all this holds for the first copy. It is handed out when all its copies are in sync.
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::allotment::{
+    Allotment, AllotmentPhase, AllotmentServer, AllotmentSpec, LOCAL_DRIVER, NFS_DRIVER,
+};
+use podium_types::kinds::podium::replicated_volume::{
+    CopyOrder, FIRST_COPY, MIN_IN_SYNC, REPLICATED_DRIVER, ReplicatedVolume, ReplicatedVolumeSpec,
+};
+use podium_types::storage::{PROVISIONED_BY, SELECTED_NODE};
+use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step};
+use serde_json::{Value, json};
+
+use super::data_source::{self, DataSource};
+use super::replicated::{self, Policy};
+use super::{
+    BackingVolume, POLICY_PROTECTION, bytes, capacity, handle_for, is_built_in, is_on_disks,
+    messenger, order, quantity, touched,
+};
+use crate::cache::{Cache, Change, HOSTNAME};
+use crate::controller::Controller;
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::scheduler::filter;
+use crate::storage::{Claim, Class, IndexKey, Volume, claim_key, tell};
+use crate::volume_snapshot;
+
+const COMPONENT: &str = "disk-provisioner";
+const FAILED: &str = "ProvisioningFailed";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Provisioner;
+
+impl Controller for Provisioner {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let named =
+            touched(world, change).into_iter().filter_map(|(_, it)| it.claim().split_once('/'));
+        let mut keys: Vec<_> = named.map(|(namespace, name)| claim_key(namespace, name)).collect();
+        keys.extend(change.after::<Claim>().map(|_| (*change.key).clone()));
+        keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.kept_for.clone()?.0)));
+        let resource = &change.key.resource;
+        let phase = |claim: Option<&std::sync::Arc<Claim>>| claim.map(|it| it.phase.clone());
+        let may_help_others =
+            [Class::RESOURCE, volume_snapshot::SNAPSHOTS, volume_snapshot::CONTENTS]
+                .contains(resource)
+                || replicated::place_changed(change)
+                || capacity::room_changed(change);
+        let may_be_source = *resource == Allotment::RESOURCE
+            || replicated::sync_changed(change)
+            || phase(change.before()) != phase(change.after());
+        if may_help_others || may_be_source {
+            let classes = world.all::<Class>().filter(|(_, it)| driver_of(it).is_some());
+            let waiting = classes
+                .flat_map(|(key, _)| world.linked::<Claim>(&IndexKey::Unbound(key.name.clone())));
+            let helped = waiting.filter(|claim| may_help_others || claim.source.is_some());
+            keys.extend(helped.map(|claim| (*claim.head.key).clone()));
+        }
+        keys
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let Some(wish) = ProvisionRequest::of(world, key) else { return Plan::nothing() };
+        let planned =
+            match (BackingVolume::named(world, &wish.name), refusal(wish.claim, wish.class)) {
+                (None, Some(_)) if wish.claim.provisioning.node.is_some() => {
+                    Ok(Plan::of(vec![wish.give_back()]))
+                }
+                (None, Some(why)) => Err(why),
+                (None, None) => wish.order().map(|step| Plan::of(step.into_iter().collect())),
+                (Some((object, _)), _) if object.terminating() => Ok(Plan::nothing()),
+                (Some((object, BackingVolume::Single(it))), _) => wish.follow(object, it),
+                (Some((object, BackingVolume::Replicated(it))), _) => {
+                    wish.follow_copies(object, it)
+                }
+            };
+        planned.unwrap_or_else(|why| tell(world, key, COMPONENT, (Severity::Warning, FAILED, why)))
+    }
+
+    /// Machines are chosen for the copies of one volume after the other: at once, all would choose the same.
+    fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
+        let class = world.get::<Claim>(key).and_then(|claim| claim.class(world));
+        match class.and_then(driver_of) {
+            Some(REPLICATED_DRIVER) => replicated::family(),
+            Some(_) | None => key.clone(),
+        }
+    }
+}
+
+/// Why the built-in driver of a class makes no volume for a claim, on whichever node. `None` also for other drivers.
+pub(crate) fn refusal(claim: &Claim, class: &Class) -> Option<String> {
+    let driver = driver_of(class)?;
+    let is_local = is_on_disks(driver);
+    let known: &[&str] = match driver {
+        LOCAL_DRIVER => &["disk"],
+        REPLICATED_DRIVER => &replicated::PARAMETERS,
+        _ => &["server", "share"],
+    };
+    let mut parameters = class.terms.parameters.keys();
+    if let Some(other) = parameters.find(|name| !known.contains(&name.as_str())) {
+        return Some(format!("{driver} has no parameter {other:?}, only {known:?}"));
+    }
+    if let Err(why) = Policy::of(class) {
+        return Some(why);
+    }
+    let is_shared = claim.shape.modes.iter().any(|mode| mode.ends_with("Many"));
+    let lacking = [
+        (is_local && is_shared, "spec.accessModes for several nodes; NFS has them"),
+        (!is_local && claim.shape.is_block, "spec.volumeMode Block"),
+        (!is_local && claim.source.is_some(), "spec.dataSource"),
+        (claim.selector.is_some(), "spec.selector"),
+        (claim.shape.tuning.is_some(), "spec.volumeAttributesClassName"),
+    ];
+    let what = lacking.into_iter().find_map(|(is_asked, what)| is_asked.then_some(what))?;
+    Some(format!("{driver} does not support {what}"))
+}
+
+fn driver_of(class: &Class) -> Option<&str> {
+    class.provisioner.as_deref().filter(|name| is_built_in(name))
+}
+
+/// A claim that waits for a built-in driver.
+struct ProvisionRequest<'a> {
+    world: &'a Cache,
+    object: &'a Object,
+    claim: &'a Claim,
+    class: &'a Class,
+    driver: &'a str,
+    /// Of its Allotment and its volume.
+    name: String,
+}
+
+impl<'a> ProvisionRequest<'a> {
+    fn of(world: &'a Cache, key: &ObjectKey) -> Option<Self> {
+        let (object, claim) = world.whole::<Claim>(key)?;
+        let class = claim.class(world)?;
+        let (driver, name) = (driver_of(class)?, handle_for(claim));
+        let asked = &claim.provisioning;
+        let is_asked =
+            asked.provisioner.as_deref() == Some(driver) && (asked.node.is_some() || !class.waits);
+        // No node is ever selected for it, so it is told why without one.
+        let is_hopeless = class.waits && refusal(claim, class).is_some();
+        let is_served = claim.volume.is_some()
+            || claim.reserved(world).is_some()
+            || world.named::<Volume>("", &name).is_some();
+        ((is_asked || is_hopeless || claim.source.is_some()) && !is_served && !object.terminating())
+            .then_some(Self { world, object, claim, class, driver, name })
+    }
+
+    /// The step that orders it or what it needs first; or why nothing can be made.
+    fn order(&self) -> Result<Option<Step>, String> {
+        let (claim, key) = (self.claim, &self.object.key);
+        let mut spec = AllotmentSpec {
+            bytes: bytes(claim.shape.size),
+            block: claim.shape.is_block,
+            claim: format!("{}/{}", key.namespace, key.name),
+            made_for: self.object.uid().to_owned(),
+            ..AllotmentSpec::default()
+        };
+        if self.driver == NFS_DRIVER {
+            let needed =
+                |name| self.parameter(name).ok_or(format!("the class lacks parameters.{name}"));
+            let options = self.class.terms.mount_options.join(",");
+            spec.nfs = Some(AllotmentServer {
+                server: needed("server")?,
+                share: needed("share")?,
+                options,
+            });
+            spec.node_name = messenger(self.world).ok_or("no node is Ready")?.to_owned();
+            return Ok(Some(order::<Allotment>(&self.name, &spec)));
+        }
+        let mut node = claim.provisioning.node.clone();
+        match claim
+            .source
+            .as_ref()
+            .map(|it| data_source::find(self.world, claim, it))
+            .transpose()?
+        {
+            Some(DataSource::Coming(step)) => return Ok(step),
+            Some(DataSource::At(source, there)) => (spec.source, node) = (source, Some(there)),
+            None => {}
+        }
+        if self.driver == REPLICATED_DRIVER {
+            return self.order_copies(spec, node.as_deref()).map(Some);
+        }
+        capacity::disk_of(self.class).clone_into(&mut spec.disk);
+        spec.node_name = node.map_or_else(|| self.roomiest(&spec), Ok)?;
+        Ok(Some(order::<Allotment>(&self.name, &spec)))
+    }
+
+    /// The step that orders the same as a replicated volume, with its first copy on this node.
+    fn order_copies(&self, like: AllotmentSpec, first: Option<&str>) -> Result<Step, String> {
+        let AllotmentSpec { bytes, block, source, claim, made_for, .. } = like;
+        let Policy { copies: replicas, min_in_sync, .. } = Policy::of(self.class)?;
+        let spec = ReplicatedVolumeSpec {
+            bytes,
+            block,
+            replicas,
+            copies: replicated::first_copies(
+                self.world,
+                (self.claim, self.class),
+                first,
+                replicas,
+            )?,
+            last_copy: replicas,
+            source,
+            claim,
+            made_for,
+            ..ReplicatedVolumeSpec::default()
+        };
+        let mut step = order::<ReplicatedVolume>(&self.name, &spec);
+        if let Step::Create { object, .. } = &mut step
+            && min_in_sync > 1
+        {
+            object["metadata"]["annotations"] = json!({MIN_IN_SYNC: min_in_sync.to_string()});
+        }
+        Ok(step)
+    }
+
+    /// The step that takes the selected node from the claim.
+    fn give_back(&self) -> Step {
+        self.object.patch(None, json!({"metadata": {"annotations": {SELECTED_NODE: null}}}))
+    }
+
+    fn parameter(&self, name: &str) -> Option<String> {
+        self.class.terms.parameters.get(name).filter(|value| !value.is_empty()).cloned()
+    }
+
+    /// For a class that waits for no pod.
+    fn roomiest(&self, spec: &AllotmentSpec) -> Result<String, String> {
+        let open = |node: &Node| {
+            let cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
+            filter::ready(node) && !cordoned && self.class.allows(node)
+        };
+        let nodes = self.world.all::<Node>().filter(|(_, node)| open(node));
+        let rooms = nodes.filter_map(|(key, _)| {
+            let machine = self.world.named::<Machine>("", &key.name)?;
+            Some((capacity::rooms(machine, capacity::disk_of(self.class)).max()?, &key.name))
+        });
+        let best = rooms.max().filter(|(room, _)| *room >= spec.bytes);
+        best.map(|(_, node)| node.clone())
+            .ok_or(format!("no machine has room for {}", self.claim.shape.size))
+    }
+
+    /// What follows from the node's answer, or why the claim waits.
+    fn follow(&self, object: &Object, allotment: &Allotment) -> Result<Plan, String> {
+        let Allotment { spec, status, .. } = allotment;
+        let (node, selected) = (&spec.node_name, self.claim.provisioning.node.as_ref());
+        let is_placed = spec.nfs.is_none() && spec.source.is_empty();
+        let anew = Plan::of(vec![object.delete(Propagation::Background)]);
+        if spec.nfs.is_none() && self.world.node(node).is_none()
+            || is_placed && selected.is_some_and(|it| it != node)
+        {
+            return Ok(anew);
+        }
+        let why = format!("on {node}: {}", status.message);
+        match status.phase {
+            None | Some(AllotmentPhase::Erased) => Ok(Plan::nothing()),
+            Some(AllotmentPhase::Ready) => Ok(self.hand_out(BackingVolume::Single(allotment))),
+            // Nobody has written to it yet.
+            Some(AllotmentPhase::Lost) => Ok(anew),
+            Some(AllotmentPhase::Refused) if is_placed && selected.is_some() => {
+                Ok(self.elsewhere(anew, why))
+            }
+            Some(AllotmentPhase::Refused)
+                if is_placed && self.roomiest(spec).is_ok_and(|it| it != *node) =>
+            {
+                Ok(anew)
+            }
+            Some(AllotmentPhase::Refused) => Err(why),
+        }
+    }
+
+    /// The same for a replicated volume. Once one copy is in sync, `replicated::ReplicaController` sees to the others.
+    fn follow_copies(&self, object: &Object, volume: &ReplicatedVolume) -> Result<Plan, String> {
+        let (ReplicatedVolume { spec, status, .. }, holding) =
+            (volume, BackingVolume::Replicated(volume));
+        let anew = Plan::of(vec![object.delete(Propagation::Background)]);
+        let selected = self.claim.provisioning.node.as_ref().filter(|_| spec.source.is_empty());
+        let is_left = |node: &String| self.world.node(node).is_none();
+        let first = spec.members().find(|it| it.id == FIRST_COPY);
+        let phase = first.and_then(|it| status.copy(it.id).phase);
+        let is_moved = |it: &CopyOrder| selected.is_some_and(|node| *node != it.node_name);
+        let is_lost = phase == Some(AllotmentPhase::Lost);
+        // Nobody has written to it yet.
+        if volume.in_sync().all(|it| is_left(&it.node_name))
+            && first.is_none_or(|it| is_left(&it.node_name) || is_moved(it) || is_lost)
+        {
+            return Ok(anew);
+        }
+        let is_whole = volume.in_sync().count() >= spec.replicas as usize;
+        match holding.complaint() {
+            _ if is_whole => Ok(self.hand_out(holding)),
+            Some(why) if selected.is_some() && phase == Some(AllotmentPhase::Refused) => {
+                Ok(self.elsewhere(anew, why))
+            }
+            Some(why) => Err(why),
+            None => Ok(Plan::nothing()),
+        }
+    }
+
+    /// `anew`, and the scheduler chooses another node.
+    fn elsewhere(&self, mut anew: Plan, why: String) -> Plan {
+        let notice = self.object.notice(COMPONENT, Severity::Warning, FAILED, why);
+        anew.push_told(self.give_back(), notice);
+        anew
+    }
+
+    fn hand_out(&self, holding: BackingVolume<'_>) -> Plan {
+        let step = Step::Create { resource: Volume::RESOURCE, object: self.volume(holding) };
+        let message = format!("Successfully provisioned volume {}", self.name);
+        let mut plan = Plan::nothing();
+        plan.push_told(
+            step,
+            self.object.notice(COMPONENT, Severity::Normal, "ProvisioningSucceeded", message),
+        );
+        plan
+    }
+
+    fn volume(&self, holding: BackingVolume<'_>) -> Value {
+        let ((ordered, has), is_block) = (holding.bytes(), self.claim.shape.is_block);
+        let (key, terms) = (&self.object.key, &self.class.terms);
+        let mut volume = json!({
+            "apiVersion": "v1", "kind": Volume::KIND,
+            "metadata": {"name": self.name, "annotations": {PROVISIONED_BY: self.driver}, "finalizers": [POLICY_PROTECTION]},
+            "spec": {
+                "capacity": {"storage": quantity(has.max(ordered)).max(self.claim.shape.size).to_string()},
+                "accessModes": self.claim.shape.modes,
+                "volumeMode": if is_block { "Block" } else { "Filesystem" },
+                "storageClassName": self.class.name,
+                "persistentVolumeReclaimPolicy": if terms.retains { "Retain" } else { "Delete" },
+                "claimRef": {"apiVersion": "v1", "kind": Claim::KIND, "namespace": key.namespace, "name": key.name, "uid": self.object.uid()},
+                "csi": {"driver": self.driver, "volumeHandle": self.name},
+            },
+        });
+        let own = &mut volume["spec"];
+        if !terms.mount_options.is_empty() && !is_block {
+            own["mountOptions"] = json!(terms.mount_options);
+        }
+        // Where the copies are changes, so the scheduler asks the ReplicatedVolume.
+        let BackingVolume::Single(Allotment { spec, .. }) = holding else { return volume };
+        if let Some(AllotmentServer { server, share, .. }) = &spec.nfs {
+            own["csi"]["volumeAttributes"] =
+                json!({"server": server, "share": share, "subDir": self.name});
+        } else {
+            let here = json!({"key": HOSTNAME, "operator": "In", "values": [spec.node_name]});
+            own["nodeAffinity"] =
+                json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}});
+        }
+        volume
+    }
+}

@@ -1,0 +1,205 @@
+//! The leader's part of `replicated.podium.dev` that `local` has no use for: where copies are, and that pods follow them.
+//!
+//! | controller | its keys | job |
+//! |---|---|---|
+//! | [`ReplicaController`] | volumes | gives each as many good copies as it should have, and one where its pod has to run |
+//! | [`ReplicaRebalancer`] | one | moves a copy to a zone that has none, or to a machine that has few |
+//! | [`SnapshotRequests`] | volumes | has one copy at a time copied into the Allotments that wait for it |
+//! | [`FailoverController`] | nodes | takes the pods off a lost node whose volumes can be opened elsewhere |
+//!
+//! Nothing here keeps data safe. Who writes, and which copies are in sync, the nodes settle in the volume's status, and the API lets
+//! nobody give up the last copy in sync. A mistake here costs time or room.
+//!
+//! # Invariants
+//!
+//! - **Added before taken away.** A copy that has ever been in sync and has its file goes when as many others as the volume should have
+//!   are in sync on machines that are there.
+//! - **The copy of a pod's node stays.**
+//! - **A machine fills two copies at a time**, and is read for two.
+
+mod condition;
+mod failover;
+mod placement;
+mod rebalancer;
+mod replicas;
+mod snapshots;
+
+use std::time::Duration;
+
+use podium_types::ObjectKey;
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::replicated_volume::health::CopyStanding;
+use podium_types::kinds::podium::replicated_volume::{
+    CopyOrder, REPLICATED_DRIVER, ReplicatedVolume,
+};
+
+use crate::cache::{Cache, Change, HOSTNAME, ZONE};
+use crate::node_lifecycle::taint;
+use crate::object::Typed;
+use crate::pod::Pod;
+use crate::scheduler::filter;
+use crate::storage::{Claim, Class, IndexKey, Volume, claim_key, claims_of};
+
+pub(super) use condition::{CLOSED, DEGRADED, closed, degraded, without_room};
+pub use failover::FailoverController;
+pub(crate) use failover::is_given_up;
+pub(super) use placement::first_copies;
+pub use rebalancer::ReplicaRebalancer;
+pub use replicas::ReplicaController;
+pub(super) use replicas::family;
+pub use snapshots::SnapshotRequests;
+pub(super) use snapshots::order_of_snapshot;
+
+/// The parameters that a class may have.
+pub(super) const PARAMETERS: [&str; 4] =
+    ["copies", "disk", "minInSyncCopies", "rebuildAfterSeconds"];
+
+/// What a class says of its volumes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Policy {
+    pub(super) copies: u32,
+    /// The number of replicas that a write must reach.
+    pub(super) min_in_sync: u32,
+    /// For so long a machine may be away or drained before its copies are made elsewhere.
+    rebuild_after: Duration,
+}
+
+impl Default for Policy {
+    /// A server reboots within five minutes, and then only what has changed is copied.
+    fn default() -> Self {
+        Self { copies: 2, min_in_sync: 1, rebuild_after: Duration::from_secs(300) }
+    }
+}
+
+impl Policy {
+    /// The error is for the user.
+    pub(super) fn of(class: &Class) -> Result<Self, String> {
+        let (said, usual) = (|name: &str| class.terms.parameters.get(name), Self::default());
+        let copies = match said("copies").map(String::as_str) {
+            None => usual.copies,
+            Some("2") => 2,
+            Some("3") => 3,
+            Some(other) => return Err(format!("parameters.copies is 2 or 3, not {other:?}")),
+        };
+        let min_in_sync = match said("minInSyncCopies").map(|it| (it, it.parse::<u32>())) {
+            None => usual.min_in_sync,
+            Some((_, Ok(minimum))) if (1..=copies).contains(&minimum) => minimum,
+            Some((other, _)) => {
+                return Err(format!(
+                    "parameters.minInSyncCopies must be between 1 and parameters.copies ({copies}), not {other:?}"
+                ));
+            }
+        };
+        let rebuild_after = match said("rebuildAfterSeconds").map(|it| (it, it.parse::<u32>())) {
+            None => usual.rebuild_after,
+            Some((_, Ok(seconds))) => Duration::from_secs(seconds.into()),
+            Some((other, Err(_))) => {
+                return Err(format!("parameters.rebuildAfterSeconds is a number, not {other:?}"));
+            }
+        };
+        Ok(Self { copies, min_in_sync, rebuild_after })
+    }
+}
+
+pub(crate) fn is_replicated(volume: &Volume) -> bool {
+    volume.csi.as_ref().is_some_and(|(driver, _)| driver == REPLICATED_DRIVER)
+}
+
+/// What stands behind a PersistentVolume of this driver.
+pub(crate) fn record_of<'a>(world: &'a Cache, volume: &Volume) -> Option<&'a ReplicatedVolume> {
+    let (_, handle) = volume.csi.as_ref().filter(|_| is_replicated(volume))?;
+    world.named::<ReplicatedVolume>("", handle).map(|it| &**it)
+}
+
+/// Whether a change may let a pod be on another node.
+pub(crate) fn sync_changed(change: &Change) -> bool {
+    let ids = |volume: &ReplicatedVolume| volume.in_sync().map(|it| it.id).collect::<Vec<_>>();
+    change.before::<ReplicatedVolume>().map(|it| ids(it))
+        != change.after::<ReplicatedVolume>().map(|it| ids(it))
+}
+
+/// The volumes that would take no writes without a node, and will once another copy has caught up.
+pub(crate) fn waiting_for<'a>(world: &'a Cache, node: &'a str) -> impl Iterator<Item = &'a str> {
+    let is_alone = move |volume: &&ReplicatedVolume| {
+        let others = || volume.spec.members().filter(|it| it.node_name != node);
+        let catches_up = |copy: &CopyOrder| {
+            use CopyStanding::{New, Stale, Syncing};
+            matches!(CopyStanding::of(volume, copy), New | Stale | Syncing)
+                && volume.status.copy(copy.id).message.is_empty()
+                && world.node(&copy.node_name).is_some_and(|it| filter::ready(it))
+        };
+        volume.in_sync().any(|it| it.node_name == node)
+            && living(world, volume).filter(|it| it.node_name != node).count()
+                < volume.min_in_sync()
+            && others().any(catches_up)
+    };
+    kept_by(world, node).filter(is_alone).map(|volume| volume.spec.claim.as_str())
+}
+
+fn name_of(volume: &ReplicatedVolume) -> &str {
+    volume.metadata.name.as_deref().unwrap_or_default()
+}
+
+fn key_of(volume: &ReplicatedVolume) -> ObjectKey {
+    ObjectKey::new(ReplicatedVolume::RESOURCE, "", name_of(volume))
+}
+
+/// The volumes of which a node has a copy, or has yet to erase one.
+pub(super) fn kept_by<'a>(
+    world: &'a Cache,
+    node: &str,
+) -> impl Iterator<Item = &'a ReplicatedVolume> + use<'a> {
+    world.linked::<ReplicatedVolume>(&IndexKey::Keeps(node.to_owned()))
+}
+
+/// Whether a node is Ready, and not on probation after a death.
+fn is_there(world: &Cache, node: &str) -> bool {
+    world.node(node).is_some_and(|node| filter::ready(node) && !taint::is_dead(node))
+}
+
+/// The copies from which a volume can be opened now.
+fn living<'a>(world: &Cache, volume: &'a ReplicatedVolume) -> impl Iterator<Item = &'a CopyOrder> {
+    volume.in_sync().filter(|copy| is_there(world, &copy.node_name))
+}
+
+/// Whether a Node has changed in something that copies are placed by.
+pub(super) fn place_changed(change: &Change) -> bool {
+    fn place(node: &Node) -> impl PartialEq {
+        let label = |key| node.metadata.labels.as_ref().and_then(|all| all.get(key));
+        let spec = node.spec.as_ref().map(|it| (it.unschedulable, &it.taints));
+        (filter::ready(node), spec, label(ZONE), label(HOSTNAME))
+    }
+    change.before::<Node>().map(|it| place(it)) != change.after::<Node>().map(|it| place(it))
+}
+
+/// The claim that has a volume, or that it is being made for.
+fn claim_of<'a>(world: &'a Cache, volume: &'a ReplicatedVolume) -> Option<&'a Claim> {
+    let held = super::volumes_of(world, name_of(volume)).find_map(|it| it.claim(world));
+    held.or_else(|| {
+        let (namespace, name) = volume.spec.claim.split_once('/')?;
+        let claim: &Claim = world.get::<Claim>(&claim_key(namespace, name))?;
+        (claim.head.uid == volume.spec.made_for).then_some(claim)
+    })
+}
+
+/// The volume that a claim has, or that is being made for it.
+fn volume_of<'a>(world: &'a Cache, claim: &Claim) -> Option<&'a ReplicatedVolume> {
+    match claim.bound(world) {
+        Some(volume) => record_of(world, volume),
+        None => world.named::<ReplicatedVolume>("", &super::handle_for(claim)).map(|it| &**it),
+    }
+}
+
+/// The same for all claims of a pod.
+fn volumes_of_pod<'a>(
+    world: &'a Cache,
+    pod: &'a Pod,
+) -> impl Iterator<Item = &'a ReplicatedVolume> {
+    claims_of(world, pod).filter_map(|claim| volume_of(world, claim))
+}
+
+/// The pods that have a claim or wait for it, and are to stay.
+fn pods_of<'a>(world: &'a Cache, claim: Option<&Claim>) -> Vec<&'a Pod> {
+    let naming = claim.map(|it| world.linked::<Pod>(&IndexKey::Uses((*it.head.key).clone())));
+    naming.into_iter().flatten().filter(|pod| pod.active()).collect()
+}

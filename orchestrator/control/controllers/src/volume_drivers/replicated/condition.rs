@@ -1,0 +1,102 @@
+//! What the claim of a replicated volume is told about its copies.
+
+use std::time::Duration;
+
+use podium_types::Now;
+use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
+use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
+
+use super::placement::room;
+use super::{is_there, living};
+use crate::cache::Cache;
+use crate::plan::Plan;
+use crate::pod::rest_of;
+use crate::scheduler::filter;
+use crate::volume_drivers::quantity;
+
+/// The condition of a claim whose volume nobody can open.
+pub(in crate::volume_drivers) const CLOSED: &str = "VolumeClosed";
+/// That of one whose volume has fewer copies in sync than it should.
+pub(in crate::volume_drivers) const DEGRADED: &str = "VolumeDegraded";
+
+/// Each time that a volume is opened, its other copies are stale for some seconds. That is no news.
+const MOMENT: Duration = Duration::from_secs(30);
+
+fn standing(world: &Cache, volume: &ReplicatedVolume) -> VolumeHealth {
+    VolumeHealth::of(volume, |node| is_ready(world, node))
+}
+
+fn is_ready(world: &Cache, node: &str) -> bool {
+    world.node(node).is_some_and(|it| filter::ready(it))
+}
+
+/// Why nobody can open a volume, if that is so.
+pub(in crate::volume_drivers) fn closed(
+    world: &Cache,
+    volume: &ReplicatedVolume,
+) -> Option<String> {
+    (standing(world, volume) == VolumeHealth::Closed).then(|| {
+        format!("no machine that is there has all that was written: {}", lacking(world, volume))
+    })
+}
+
+/// What a volume lacks, if that has lasted. `plan` wakes when it will have.
+pub(in crate::volume_drivers) fn degraded(
+    world: &Cache,
+    volume: &ReplicatedVolume,
+    now: Now,
+    plan: &mut Plan,
+) -> Option<String> {
+    if standing(world, volume) != VolumeHealth::Degraded {
+        return None;
+    }
+    let fresh = volume.spec.members().filter(|it| !volume.is_in_sync(it.id)).filter_map(|copy| {
+        let since = volume.status.copy(copy.id).lag.since.as_ref()?.0;
+        rest_of(MOMENT, since, now).filter(|_| is_there(world, &copy.node_name))
+    });
+    let fresh: Vec<Duration> = fresh.collect();
+    let in_sync = volume.in_sync().filter(|it| is_ready(world, &it.node_name)).count();
+    let wanted = volume.spec.replicas as usize;
+    if in_sync + fresh.len() >= wanted {
+        fresh.into_iter().for_each(|rest| plan.wake(rest));
+        return None;
+    }
+    let effect = match volume.min_in_sync() {
+        minimum if in_sync < minimum => format!(", and writes need {minimum} (minInSyncCopies)"),
+        _ => String::new(),
+    };
+    Some(format!("{in_sync} of {wanted} copies are in sync{effect}: {}", lacking(world, volume)))
+}
+
+/// Why a volume cannot be ordered to have so many bytes. Such an order is never taken back.
+pub(in crate::volume_drivers) fn without_room(
+    world: &Cache,
+    volume: &ReplicatedVolume,
+    bytes: u64,
+) -> Option<String> {
+    let more = bytes.saturating_sub(volume.spec.bytes);
+    let short = living(world, volume).find(|it| room(world, &it.node_name, &it.disk) < more)?;
+    Some(format!("on {}: there is no room for {} more", short.node_name, quantity(more)))
+}
+
+/// Each copy that is of no use now, and why.
+fn lacking(world: &Cache, volume: &ReplicatedVolume) -> String {
+    let about = |copy: &CopyOrder| {
+        let (node, message) = (&copy.node_name, &volume.status.copy(copy.id).message);
+        let is = match CopyStanding::of(volume, copy) {
+            CopyStanding::InSync if !is_ready(world, node) => "is in sync, and its machine is away",
+            _ if !is_ready(world, node) => "is stale, and its machine is away",
+            CopyStanding::InSync | CopyStanding::Erasing => return None,
+            CopyStanding::Lost => "is lost",
+            _ if !message.is_empty() => {
+                return Some(format!("the copy on {node} fails ({message})"));
+            }
+            CopyStanding::Syncing => "is catching up",
+            CopyStanding::Stale => "is stale",
+            CopyStanding::New | CopyStanding::Refused => "is being made",
+        };
+        Some(format!("the copy on {node} {is}"))
+    };
+    let all: Vec<String> = volume.spec.members().filter_map(about).collect();
+    if all.is_empty() { "no machine has taken another yet".to_owned() } else { all.join("; ") }
+}

@@ -1,0 +1,88 @@
+//! Takes pods off a lost node without its word, if all their claims are replicated and can be opened elsewhere.
+//!
+//! Any other pod with a claim stays until its node or an administrator says that it has ended, since it may still be writing. These
+//! cannot: who opens a volume next fences the old writer first. And a node that is only cut off has killed them by the time that it is
+//! [given up](crate::node_health::Timings::given_up), so their names are free.
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::{Now, ObjectKey, Severity};
+
+use super::{kept_by, living, place_changed, record_of, sync_changed};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::object::Typed;
+use crate::plan::Plan;
+use crate::pod::Pod;
+use crate::storage::claims_of;
+
+const COMPONENT: &str = "replica-rescuer";
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct FailoverController;
+
+impl Controller for FailoverController {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let mut volumes: Vec<&ReplicatedVolume> = Vec::new();
+        if place_changed(change) {
+            volumes.extend(kept_by(world, &change.key.name));
+        } else if sync_changed(change) {
+            volumes.extend(change.after::<ReplicatedVolume>().map(|it| &**it));
+        }
+        let keepers = volumes.into_iter().flat_map(|it| &it.spec.copies).map(|it| &*it.node_name);
+        let pod =
+            change.after::<Pod>().filter(|pod| pod.terminating() && !pod.spec.claims.is_empty());
+        let nodes = keepers.chain(pod.map(|pod| &*pod.node));
+        nodes.filter(|node| is_given_up(world, node)).map(key_of).collect()
+    }
+
+    fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
+        vec![key_of(node)]
+    }
+
+    fn keeps_alive(&self) -> bool {
+        true
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let mut plan = Plan::nothing();
+        if !is_given_up(world, &key.name) {
+            return plan;
+        }
+        // One that is not ending tolerates the loss.
+        let ending =
+            world.pods_on(&key.name).filter(|pod| pod.terminating() && !pod.is_shut_down());
+        for pod in ending.filter(|pod| can_go_on_elsewhere(world, pod)) {
+            let Some(object) = world.object(&pod.key) else { continue };
+            let why = format!(
+                "Node {} is lost, and all volumes of the pod are in sync elsewhere",
+                key.name
+            );
+            plan.push_told(
+                pod.remove(),
+                object.notice(COMPONENT, Severity::Normal, "FailedOver", why),
+            );
+        }
+        plan
+    }
+}
+
+/// Whether a node has been dead for so long that its replicated volumes are taken from it.
+pub(crate) fn is_given_up(world: &Cache, node: &str) -> bool {
+    world.judgement(node).is_some_and(|it| it.given_up)
+}
+
+fn key_of(node: &str) -> ObjectKey {
+    ObjectKey::new(Node::RESOURCE, "", node)
+}
+
+fn can_go_on_elsewhere(world: &Cache, pod: &Pod) -> bool {
+    let volumes = claims_of(world, pod).filter_map(|claim| record_of(world, claim.bound(world)?));
+    let open = volumes.filter(|volume| living(world, volume).any(|it| it.node_name != *pod.node));
+    !pod.spec.claims.is_empty() && open.count() == pod.spec.claims.len()
+}

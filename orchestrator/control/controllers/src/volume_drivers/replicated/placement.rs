@@ -1,0 +1,171 @@
+//! Which machine gets a copy, and which copy goes when there are too many: one order of merit for both.
+//!
+//! A zone without another copy comes first; then a machine on which the volume's pods could run; then one that has the other volumes of
+//! those pods, since a pod needs all of them in one place; then the one with the fewest copies.
+
+use std::cmp::Reverse;
+
+use podium_types::Machine;
+use podium_types::kinds::podium::replicated_volume::{CopyOrder, FIRST_COPY, ReplicatedVolume};
+
+use super::{claim_of, is_there, kept_by, living, name_of, pods_of, volumes_of_pod};
+use crate::cache::{Cache, NodeInfo, ZONE};
+use crate::pod::Pod;
+use crate::scheduler::filter;
+use crate::storage::{Claim, Class};
+use crate::volume_drivers::{bytes, capacity, volumes_of};
+
+/// Copies that one machine fills at a time, and that are filled from it: more would leave its pods no disk and no network.
+const AT_ONCE: usize = 2;
+
+/// What one volume wants of the machines of its copies.
+pub(super) struct PlacementConstraints<'a> {
+    world: &'a Cache,
+    /// It may have been deleted.
+    pub(super) class: Option<&'a Class>,
+    pub(super) disk: &'a str,
+    bytes: u64,
+    pub(super) pods: Vec<&'a Pod>,
+    /// The other volumes of those pods.
+    pub(super) siblings: Vec<&'a ReplicatedVolume>,
+}
+
+/// The greater, the better.
+type PlacementScore = (bool, bool, usize, Reverse<usize>);
+
+impl<'a> PlacementConstraints<'a> {
+    pub(super) fn of(world: &'a Cache, volume: &'a ReplicatedVolume) -> Self {
+        let claim = claim_of(world, volume);
+        let held = volumes_of(world, name_of(volume)).next().map(|it| &it.shape);
+        let shape = held.or(claim.map(|it| &it.shape));
+        let pods = pods_of(world, claim);
+        Self {
+            world,
+            class: shape.and_then(|it| world.named::<Class>("", &it.class)).map(|it| &**it),
+            disk: volume.spec.copies.first().map_or("", |it| it.disk.as_str()),
+            bytes: volume.spec.bytes.max(volume.status.bytes),
+            siblings: siblings(world, &pods, name_of(volume)),
+            pods,
+        }
+    }
+
+    /// Whether a machine may get a new copy, and has room for it.
+    pub(super) fn allows(&self, book: &NodeInfo) -> bool {
+        let Some(node) = &book.node else { return false };
+        let is_cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
+        is_there(self.world, &book.name)
+            && !is_cordoned
+            && self.class.is_none_or(|class| class.allows(node))
+            && room(self.world, &book.name, self.disk) >= self.bytes
+    }
+
+    /// What a copy on a node is worth beside copies on these others.
+    pub(super) fn merit(&self, node: &str, others: &[&str]) -> PlacementScore {
+        let world = self.world;
+        let book = world.nodes().named(node);
+        let is_apart = zone(world, node)
+            .is_none_or(|own| others.iter().all(|it| *it == node || zone(world, it) != Some(own)));
+        let suits = book.is_some_and(|book| match self.pods.first() {
+            Some(pod) => filter::admits(&pod.spec, book),
+            None => book.open,
+        });
+        let has =
+            |volume: &&&ReplicatedVolume| volume.spec.members().any(|it| it.node_name == node);
+        (is_apart, suits, self.siblings.iter().filter(has).count(), Reverse(load(world, node)))
+    }
+
+    /// The best machine for one more copy beside those on `others`, among those that are `free`.
+    pub(super) fn best(&self, others: &[&str], free: impl Fn(&str) -> bool) -> Option<&'a str> {
+        let books = self.world.nodes().all().map(|(_, book)| book);
+        let open = books.filter(|book| free(&book.name) && self.allows(book));
+        let names = open.map(|book| &*book.name);
+        names.max_by_key(|name| (self.merit(name, others), Reverse(*name)))
+    }
+}
+
+/// The copies of a new volume: the first on this node if one is given. The error is for the user.
+pub(in crate::volume_drivers) fn first_copies(
+    world: &Cache,
+    (claim, class): (&Claim, &Class),
+    first: Option<&str>,
+    count: u32,
+) -> Result<Vec<CopyOrder>, String> {
+    let pods = pods_of(world, Some(claim));
+    let wants = PlacementConstraints {
+        world,
+        class: Some(class),
+        disk: capacity::disk_of(class),
+        bytes: bytes(claim.shape.size),
+        siblings: siblings(world, &pods, ""),
+        pods,
+    };
+    let mut nodes: Vec<&str> = first.into_iter().collect();
+    while nodes.len() < count as usize {
+        let lacking = || {
+            let (size, found) = (claim.shape.size, nodes.len());
+            format!(
+                "{count} copies need as many machines that are Ready, not cordoned and have room for {size}; there are {found}"
+            )
+        };
+        let next = wants.best(&nodes, |node| !nodes.contains(&node)).ok_or_else(lacking)?;
+        nodes.push(next);
+    }
+    let order = |(id, node): (_, &str)| CopyOrder {
+        id,
+        node_name: node.to_owned(),
+        disk: wants.disk.to_owned(),
+        erase: false,
+    };
+    Ok((FIRST_COPY..).zip(nodes).map(order).collect())
+}
+
+fn siblings<'a>(world: &'a Cache, pods: &[&'a Pod], own: &str) -> Vec<&'a ReplicatedVolume> {
+    let all = pods.first().into_iter().flat_map(|pod| volumes_of_pod(world, pod));
+    all.filter(|it| name_of(it) != own).collect()
+}
+
+pub(super) fn zone<'a>(world: &'a Cache, node: &str) -> Option<&'a str> {
+    world.nodes().named(node)?.label(ZONE)
+}
+
+/// How many copies a node has.
+pub(super) fn load(world: &Cache, node: &str) -> usize {
+    kept_by(world, node).count()
+}
+
+/// What a machine has said to be left of a disk, or of its roomiest, without what it has been told to take since.
+pub(super) fn room(world: &Cache, node: &str, disk: &str) -> u64 {
+    let said = world.named::<Machine>("", node).and_then(|it| capacity::rooms(it, disk).max());
+    let owed = kept_by(world, node).filter_map(|volume| {
+        let copy = volume.spec.members().find(|it| it.node_name == node)?;
+        Some(volume.spec.bytes.saturating_sub(volume.status.copy(copy.id).bytes))
+    });
+    said.unwrap_or_default().saturating_sub(owed.fold(0, u64::saturating_add))
+}
+
+/// The copies of a volume that are being filled from nothing, or are about to be.
+pub(super) fn filling<'a>(
+    world: &'a Cache,
+    volume: &'a ReplicatedVolume,
+) -> impl Iterator<Item = &'a CopyOrder> {
+    let has_source = living(world, volume).next().is_some();
+    volume.spec.members().filter(move |copy| {
+        let status = volume.status.copy(copy.id);
+        let is_new = !status.was_in_sync && !volume.is_in_sync(copy.id);
+        has_source && is_new && status.message.is_empty() && is_there(world, &copy.node_name)
+    })
+}
+
+/// The node that a volume's copies are filled from.
+fn source<'a>(world: &Cache, volume: &'a ReplicatedVolume) -> Option<&'a str> {
+    volume.writer().or_else(|| living(world, volume).next()).map(|it| it.node_name.as_str())
+}
+
+/// Whether one more copy of a volume may be filled on a node now.
+pub(super) fn may_fill(world: &Cache, volume: &ReplicatedVolume, node: &str) -> bool {
+    let into = kept_by(world, node).flat_map(|it| filling(world, it));
+    let from = source(world, volume).unwrap_or_default();
+    let read = kept_by(world, from).filter(|it| source(world, it) == Some(from));
+    into.filter(|copy| copy.node_name == node).count() < AT_ONCE
+        && read.flat_map(|it| filling(world, it)).count() < AT_ONCE
+}

@@ -1,0 +1,330 @@
+//! That each volume has as many good copies as it should, and one where its pod has to run.
+//!
+//! A copy *counts* unless it is beyond hope or is to be replaced: its machine has been away or drained for too long, or it fails on a
+//! machine that is there, or the leveller has chosen it. Each plan is the first of these that applies:
+//!
+//! ```text
+//!   forget   the entry of a copy that is erased
+//!   discard  a copy that has nothing: its file is lost, or it was never filled and its machine is away
+//!   bring    a copy to the node of a pod that has none, or to where a pod could run that fits on none that has
+//!   replace  fewer count than there should be: one more, on the best machine
+//!   trim     as many as there should be count and are in sync: the worst of all goes
+//! ```
+//!
+//! A copy that does not count stays until the last step. So one that comes back before its successor is filled is kept instead of
+//! that, and a machine that has failed is not chosen again and again.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::allotment::AllotmentPhase;
+use podium_types::kinds::podium::replicated_volume::health::CopyStanding;
+use podium_types::kinds::podium::replicated_volume::{CopyId, CopyOrder, ReplicatedVolume};
+use podium_types::{Machine, Now, ObjectKey, Severity, Step};
+use serde_json::{Value, json};
+
+use super::placement::{PlacementConstraints, may_fill};
+use super::snapshots::waiting_allotments;
+use super::{
+    Policy, claim_of, is_there, kept_by, key_of, living, name_of, place_changed, volume_of,
+    volumes_of_pod,
+};
+use crate::cache::{Cache, Change, NodeInfo};
+use crate::cluster_upgrade::is_being_upgraded;
+use crate::controller::Controller;
+use crate::node_lifecycle::{condition, taint};
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::pod::{Pod, rest_of};
+use crate::scheduler::{self, filter};
+use crate::storage::Claim;
+use crate::volume_drivers::has_left;
+
+const COMPONENT: &str = "replica-controller";
+/// On a volume: the number of the copy that goes when there is one too many.
+const MOVING: &str = "podium.dev/moving-copy";
+/// Of one volume: three, and two that replace others.
+const COPIES_MAX: usize = 5;
+/// A copy whose machine is there begins to catch up within seconds. One that has not by then has something wrong with it.
+const STUCK: Duration = Duration::from_secs(60);
+/// Between two looks for a machine that has room, or time, or that a pod fits on. Any of thousands may be the one.
+const LOOK_AGAIN: Duration = Duration::from_secs(10);
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ReplicaController;
+
+impl Controller for ReplicaController {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let resource = &change.key.resource;
+        if *resource == ReplicatedVolume::RESOURCE {
+            return vec![(*change.key).clone()];
+        }
+        if place_changed(change) || (*resource == Machine::RESOURCE && change.after.is_none()) {
+            return kept_by(world, &change.key.name).map(key_of).collect();
+        }
+        let of_pods = change.sides_of::<Pod>().flat_map(|pod| volumes_of_pod(world, pod));
+        let of_claims = change.sides_of::<Claim>().filter_map(|claim| volume_of(world, claim));
+        let copied = super::snapshots::copied(world, change);
+        of_pods.chain(of_claims).chain(copied).map(key_of).collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
+        let found = world.whole::<ReplicatedVolume>(key).filter(|(_, it)| !it.spec.erase);
+        found.map_or_else(Plan::nothing, |(object, it)| {
+            VolumeSync::new(world, object, it, now).plan()
+        })
+    }
+
+    /// A machine is chosen on a world that has all that was chosen before.
+    fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
+        family()
+    }
+
+    fn keeps_alive(&self) -> bool {
+        true
+    }
+}
+
+/// Of all who add copies.
+pub(in crate::volume_drivers) fn family() -> ObjectKey {
+    ObjectKey::new(ReplicatedVolume::RESOURCE, "", "")
+}
+
+/// One volume, as one plan finds it.
+pub(super) struct VolumeSync<'a> {
+    world: &'a Cache,
+    object: &'a Object,
+    volume: &'a ReplicatedVolume,
+    pub(super) wants: PlacementConstraints<'a>,
+    now: Now,
+    /// The nodes whose copies are in use, or about to be.
+    pub(super) pinned: Vec<&'a str>,
+    /// The node that a pod needs a copy on.
+    needed: Option<&'a str>,
+}
+
+impl<'a> VolumeSync<'a> {
+    pub(super) fn new(
+        world: &'a Cache,
+        object: &'a Object,
+        volume: &'a ReplicatedVolume,
+        now: Now,
+    ) -> Self {
+        let wants = PlacementConstraints::of(world, volume);
+        let bound = wants.pods.iter().filter(|pod| pod.bound()).map(|pod| &*pod.node);
+        let mut pinned: Vec<&str> = bound.filter(|node| is_there(world, node)).collect();
+        let needed = pinned.first().copied().or_else(|| refuge(world, wants.pods.first()?));
+        let unbound = claim_of(world, volume).filter(|claim| claim.phase != "Bound");
+        let writer = volume.writer().filter(|_| volume.status.serving);
+        pinned.extend(needed);
+        pinned.extend(unbound.and_then(|claim| claim.provisioning.node.as_deref()));
+        pinned.extend(writer.map(|it| it.node_name.as_str()).filter(|it| is_there(world, it)));
+        let snapshots = waiting_allotments(world, name_of(volume));
+        pinned.extend(snapshots.map(|(_, it)| it.spec.node_name.as_str()));
+        Self { world, object, volume, wants, now, pinned, needed }
+    }
+
+    fn plan(&self) -> Plan {
+        let (world, volume, mut plan) = (self.world, self.volume, Plan::nothing());
+        if let Some(step) = self.forget() {
+            return Plan::of(vec![step]);
+        }
+        // Without a source nothing can be filled, and any copy may be the one that an administrator goes on from.
+        if living(world, volume).next().is_none() {
+            return plan;
+        }
+        // It would hold again if the copy in sync went away once more, whatever has been written meanwhile.
+        if volume.spec.accepted_loss.is_some_and(|it| it.epoch == volume.status.epoch) {
+            return Plan::of(vec![
+                self.object.patch(None, json!({"spec": {"acceptedLoss": null}})),
+            ]);
+        }
+        if let Some(copy) = volume.spec.members().find(|copy| self.has_nothing(copy)) {
+            return self.erase(copy, "it has nothing");
+        }
+        if self.wants.pods.iter().any(|pod| fits_nowhere(pod)) {
+            plan.wake(LOOK_AGAIN);
+        }
+        let counting: Vec<&CopyOrder> =
+            volume.spec.members().filter(|copy| self.counts(copy, &mut plan)).collect();
+        let needed = self.needed.filter(|node| volume.spec.copy_on(node).is_none());
+        let next = match needed
+            .filter(|it| world.nodes().named(it).is_some_and(|it| self.wants.allows(it)))
+        {
+            Some(node) => self.add(node, None, "a pod has to run there"),
+            None if counting.len() < volume.spec.replicas as usize => self.replace(&counting),
+            None => {
+                if needed.is_some() {
+                    plan.wake(LOOK_AGAIN);
+                }
+                return self.trim(&counting).unwrap_or(plan);
+            }
+        };
+        next.unwrap_or_else(|| {
+            plan.wake(LOOK_AGAIN);
+            plan
+        })
+    }
+
+    /// A writer whose entry went would end its pods.
+    fn forget(&self) -> Option<Step> {
+        let ReplicatedVolume { spec, status, .. } = self.volume;
+        let is_over = |copy: &CopyOrder| {
+            let is_erased = status.copy(copy.id).phase == Some(AllotmentPhase::Erased);
+            copy.erase
+                && (has_left(self.world, &copy.node_name)
+                    || (is_erased && status.writer != Some(copy.id)))
+        };
+        let kept: Vec<&CopyOrder> = spec.copies.iter().filter(|it| !is_over(it)).collect();
+        (kept.len() < spec.copies.len())
+            .then(|| self.object.patch(None, json!({"spec": {"copies": kept}})))
+    }
+
+    fn has_nothing(&self, copy: &CopyOrder) -> bool {
+        let (world, node) = (self.world, &copy.node_name);
+        let was_filled =
+            self.volume.status.copy(copy.id).was_in_sync || self.volume.is_in_sync(copy.id);
+        CopyStanding::of(self.volume, copy) == CopyStanding::Lost
+            || has_left(world, node)
+            || (!was_filled && !is_there(world, node))
+    }
+
+    /// See the module. `plan` wakes when it will cease to.
+    fn counts(&self, copy: &CopyOrder, plan: &mut Plan) -> bool {
+        let Some(node) = self.world.node(&copy.node_name) else { return false };
+        let status = self.volume.status.copy(copy.id);
+        let patience = self.wants.class.and_then(|it| Policy::of(it).ok()).unwrap_or_default();
+        let mut lasts = |limit: Duration, since: Option<Timestamp>| {
+            let rest = since.and_then(|since| rest_of(limit, since, self.now));
+            rest.into_iter().for_each(|rest| plan.wake(rest));
+            rest.is_some()
+        };
+        let changed =
+            condition::ready(node).and_then(|it| Some(it.last_transition_time.as_ref()?.0));
+        let stale = status.lag.since.as_ref().map(|it| it.0);
+        if !is_there(self.world, &copy.node_name) {
+            // A dead node is tainted before it ceases to be Ready. One that comes and goes has been away since its copy is stale.
+            let away =
+                if filter::ready(node) { tainted(node, taint::UNREACHABLE) } else { changed };
+            let limit = patience.rebuild_after.max(crate::node_health::eviction_delay(self.world));
+            return lasts(limit, stale.into_iter().chain(away).min());
+        }
+        let is_well = match CopyStanding::of(self.volume, copy) {
+            CopyStanding::InSync | CopyStanding::Syncing => true,
+            CopyStanding::New => status.message.is_empty(),
+            CopyStanding::Stale => status.snapshot.is_some() || lasts(STUCK, stale.max(changed)),
+            CopyStanding::Refused | CopyStanding::Lost | CopyStanding::Erasing => false,
+        };
+        if !is_well || self.pinned.contains(&copy.node_name.as_str()) {
+            return is_well;
+        }
+        let drained = tainted(node, taint::UNSCHEDULABLE).filter(|_| !is_being_upgraded(node));
+        self.moving() != Some(copy.id)
+            && drained.is_none_or(|since| lasts(patience.rebuild_after, Some(since)))
+    }
+
+    fn moving(&self) -> Option<CopyId> {
+        self.volume.metadata.annotations.as_ref()?.get(MOVING)?.parse().ok()
+    }
+
+    fn replace(&self, counting: &[&CopyOrder]) -> Option<Plan> {
+        let others: Vec<&str> = counting.iter().map(|it| it.node_name.as_str()).collect();
+        let node = self.wants.best(&others, |node| self.volume.spec.copy_on(node).is_none())?;
+        self.add(node, None, "it has too few that are to stay")
+    }
+
+    /// One more copy, if there may be one now; `instead` goes when it is in sync.
+    pub(super) fn add(&self, node: &str, instead: Option<CopyId>, why: &str) -> Option<Plan> {
+        let spec = &self.volume.spec;
+        if spec.members().count() >= COPIES_MAX || !may_fill(self.world, self.volume, node) {
+            return None;
+        }
+        let id = spec.last_copy.checked_add(1)?;
+        let (node_name, disk) = (node.to_owned(), self.wants.disk.to_owned());
+        let mut copies = spec.copies.clone();
+        copies.push(CopyOrder { id, node_name, disk, erase: false });
+        let mut patch = json!({"spec": {"copies": copies, "lastCopy": id}});
+        if let Some(instead) = instead {
+            patch["metadata"] = json!({"annotations": {MOVING: instead.to_string()}});
+        }
+        Some(self.told(patch, "CopyAdded", format!("A copy is made on {node}: {why}")))
+    }
+
+    fn trim(&self, counting: &[&CopyOrder]) -> Option<Plan> {
+        let (volume, wanted) = (self.volume, self.volume.spec.replicas as usize);
+        let counts = |copy: &&CopyOrder| counting.iter().any(|it| it.id == copy.id);
+        let good: Vec<&str> =
+            living(self.world, volume).filter(counts).map(|it| it.node_name.as_str()).collect();
+        let is_spare = |copy: &&CopyOrder| {
+            let node = copy.node_name.as_str();
+            !self.pinned.contains(&node) && good.iter().filter(|it| **it != node).count() >= wanted
+        };
+        let merit = |copy: &&CopyOrder| {
+            let node = copy.node_name.as_str();
+            (good.contains(&node), self.wants.merit(node, &good), copy.id)
+        };
+        let worst = volume.spec.members().filter(is_spare).min_by_key(merit)?;
+        Some(self.erase(worst, "enough others are in sync"))
+    }
+
+    fn erase(&self, copy: &CopyOrder, why: &str) -> Plan {
+        let spec = &self.volume.spec;
+        let mark = |it: &CopyOrder| CopyOrder { erase: it.erase || it.id == copy.id, ..it.clone() };
+        let mut patch =
+            json!({"spec": {"copies": spec.copies.iter().map(mark).collect::<Vec<_>>()}});
+        if self.moving().is_some() && spec.members().count() <= spec.replicas as usize + 1 {
+            patch["metadata"] = json!({"annotations": {MOVING: null}});
+        }
+        self.told(patch, "CopyErased", format!("The copy on {} is erased: {why}", copy.node_name))
+    }
+
+    /// Users look at their claim.
+    fn told(&self, patch: Value, reason: &str, message: String) -> Plan {
+        let claim =
+            claim_of(self.world, self.volume).and_then(|it| self.world.object(&it.head.key));
+        let notice =
+            claim.unwrap_or(self.object).notice(COMPONENT, Severity::Normal, reason, message);
+        let mut plan = Plan::nothing();
+        plan.push_told(self.object.patch(None, patch), notice);
+        plan
+    }
+}
+
+/// Since when a node has had a taint.
+fn tainted(node: &Node, key: &str) -> Option<Timestamp> {
+    let its = taint::all(node).filter(|taint| taint.key == key);
+    its.filter_map(|taint| Some(taint.time_added.as_ref()?.0)).min()
+}
+
+/// Whether the scheduler has found no node for a pod, and makes no room for it.
+fn fits_nowhere(pod: &Pod) -> bool {
+    let refusal = pod.refusal.as_ref().filter(|_| !pod.bound());
+    refusal.is_some_and(|it| it.reason == "Unschedulable" && it.nominated.is_none())
+}
+
+/// Where a pod that fits nowhere would, if its volumes had copies there: where most of them have one. All its volumes find the same.
+fn refuge<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a str> {
+    if !fits_nowhere(pod) {
+        return None;
+    }
+    let volumes: Vec<_> =
+        volumes_of_pod(world, pod).map(|it| (it, PlacementConstraints::of(world, it))).collect();
+    let worth = |book: &NodeInfo| {
+        let each = volumes.iter().map(|(volume, wants)| match volume.spec.copy_on(&book.name) {
+            None => wants.allows(book).then_some(0),
+            Some(copy) if copy.erase || !volume.status.copy(copy.id).message.is_empty() => None,
+            Some(copy) => Some(1 + usize::from(volume.is_in_sync(copy.id))),
+        });
+        each.sum::<Option<usize>>()
+    };
+    let fitting = scheduler::nodes_but_for_copies(world, pod).into_iter();
+    let best =
+        fitting.filter_map(|book| Some((worth(book)?, &*book.name))).rev().max_by_key(|it| it.0);
+    best.map(|(_, name)| name)
+}

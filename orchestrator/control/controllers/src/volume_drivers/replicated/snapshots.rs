@@ -1,0 +1,130 @@
+//! Snapshots of a replicated volume. Each is an Allotment like those of `local`, on the machine of one copy, and names the volume as its
+//! source. The volume's nodes fill one at a time: the one that its spec orders.
+
+use std::time::Duration;
+
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentSpec};
+use podium_types::kinds::podium::replicated_volume::{
+    ReplicatedVolume, SOURCE_PREFIX, SnapshotOrder, SnapshotPhase,
+};
+use podium_types::{Now, ObjectKey, Propagation, Severity};
+use serde_json::json;
+
+use super::placement::room;
+use super::{key_of, living, name_of};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::pod::rest_of;
+use crate::storage::{IndexKey, tell};
+use crate::volume_drivers::allotment;
+
+const COMPONENT: &str = "replica-snapshotter";
+/// A snapshot that has failed is begun anew no sooner than this after it was begun: each attempt holds the writers for a moment.
+const RETRY: Duration = Duration::from_secs(30);
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SnapshotRequests;
+
+impl Controller for SnapshotRequests {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let own = change.after::<ReplicatedVolume>().map(|it| &**it);
+        copied(world, change).chain(own).map(key_of).collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
+        let Some((object, volume)) = world.whole::<ReplicatedVolume>(key) else {
+            return Plan::nothing();
+        };
+        let order = |order: Option<SnapshotOrder>| {
+            Plan::of(vec![object.patch(None, json!({"spec": {"snapshot": order}}))])
+        };
+        let mut waiting = waiting_allotments(world, &key.name);
+        if let Some(SnapshotOrder { name, copy }) = &volume.spec.snapshot {
+            let Some((target, _)) = waiting.find(|(it, _)| it.key.name == *name) else {
+                return order(None);
+            };
+            let said = volume.status.copy(*copy).snapshot.as_ref().filter(|it| it.name == *name);
+            return match said.filter(|it| it.phase == SnapshotPhase::Failed) {
+                Some(failed) => give_up(world, target, &failed.message, now),
+                None if !volume.spec.is_member(*copy) => give_up(world, target, GONE, now),
+                None => Plan::nothing(),
+            };
+        }
+        let Some((target, Allotment { spec, .. })) = waiting.next() else { return Plan::nothing() };
+        match volume.spec.members().find(|it| it.node_name == spec.node_name) {
+            None => give_up(world, target, GONE, now),
+            // Its node has yet to forget the order before.
+            Some(copy) if volume.status.copy(copy.id).snapshot.is_some() => Plan::nothing(),
+            Some(copy) => {
+                order(Some(SnapshotOrder { name: target.key.name.clone(), copy: copy.id }))
+            }
+        }
+    }
+}
+
+const GONE: &str = "its machine has no copy of the volume any more";
+
+/// Whoever waits for the Allotment orders another, and so perhaps of another copy.
+fn give_up(world: &Cache, target: &Object, why: &str, now: Now) -> Plan {
+    let Some(rest) = rest_of(RETRY, target.metadata.created, now) else {
+        return Plan::of(vec![target.delete(Propagation::Background)]);
+    };
+    let made_for = Allotment::of(&target.view).and_then(|it| world.by_uid(&it.spec.made_for));
+    let word = (Severity::Warning, "SnapshotFailed", why.to_owned());
+    let mut plan = tell(world, &made_for.unwrap_or(target).key, COMPONENT, word);
+    plan.wake(rest);
+    plan
+}
+
+/// The volume that a changed Allotment is a snapshot of.
+pub(super) fn copied<'a>(
+    world: &'a Cache,
+    change: &'a Change,
+) -> impl Iterator<Item = &'a ReplicatedVolume> {
+    let handles =
+        change.sides_of::<Allotment>().filter_map(|it| it.spec.source.strip_prefix(SOURCE_PREFIX));
+    handles.filter_map(|handle| world.named::<ReplicatedVolume>("", handle)).map(|it| &**it)
+}
+
+/// The Allotments that wait to be filled from a volume.
+pub(super) fn waiting_allotments<'a>(
+    world: &'a Cache,
+    handle: &str,
+) -> impl Iterator<Item = (&'a Object, &'a Allotment)> + use<'a> {
+    let all = world.linked::<Allotment>(&IndexKey::CopyOf(handle.to_owned()));
+    let whole = all.filter_map(|it| allotment(world, it.metadata.name.as_deref()?));
+    whole.filter(|(object, it)| !object.terminating() && !it.status.was_made())
+}
+
+/// What to order for a snapshot of a volume, for the object with this uid. The error is for the user.
+///
+/// A secondary is preferred if the volume can spare one: pods wait while the primary's replica is read.
+pub(in crate::volume_drivers) fn order_of_snapshot(
+    world: &Cache,
+    volume: &ReplicatedVolume,
+    made_for: &str,
+) -> Result<AllotmentSpec, &'static str> {
+    let best = living(world, volume).max_by_key(|copy| {
+        let has_room = room(world, &copy.node_name, &copy.disk) >= volume.status.bytes;
+        (volume.can_snapshot(copy.id), has_room, volume.status.writer != Some(copy.id))
+    });
+    let copy = best.ok_or("has no copy in sync on a machine that is there")?;
+    Ok(AllotmentSpec {
+        node_name: copy.node_name.clone(),
+        bytes: volume.status.bytes,
+        block: volume.spec.block,
+        snapshot: true,
+        disk: copy.disk.clone(),
+        source: format!("{SOURCE_PREFIX}{}", name_of(volume)),
+        claim: volume.spec.claim.clone(),
+        made_for: made_for.to_owned(),
+        ..AllotmentSpec::default()
+    })
+}

@@ -1,0 +1,157 @@
+//! A claim that has its volume: that grows when the claim asks for more, and the claim's conditions say how its bytes stand.
+//!
+//! The node grows file and file system in one go, in use or not, so no pod has to come or to wait for it.
+
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
+use podium_types::{Now, ObjectKey, Severity};
+use serde_json::{Value, json};
+
+use super::replicated::{self, CLOSED, DEGRADED};
+use super::{BackingVolume, bytes, handle_of, is_on_disks, quantity, touched, volumes_of};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::object::Object;
+use crate::plan::Plan;
+use crate::storage::{Claim, Volume};
+
+const COMPONENT: &str = "disk-resizer";
+const RESIZING: &str = "Resizing";
+const CANNOT_GROW: &str = "ControllerResizeError";
+const LOST: &str = "VolumeLost";
+
+/// The type of a condition that holds, and its message.
+type Condition = (&'static str, String);
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Resizer;
+
+impl Controller for Resizer {
+    fn name(&self) -> &'static str {
+        COMPONENT
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let volumes =
+            touched(world, change).into_iter().flat_map(|(name, _)| volumes_of(world, name));
+        let volumes = volumes.chain(change.after::<Volume>().map(|it| &**it));
+        let claims = volumes.filter_map(|volume| Some(volume.kept_for.clone()?.0));
+        claims.chain(change.after::<Claim>().map(|_| (*change.key).clone())).collect()
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
+        let found = world.whole::<Claim>(key).filter(|(_, claim)| claim.phase == "Bound");
+        let Some((object, claim)) = found else { return Plan::nothing() };
+        let Some((volume, handle)) = claim.bound(world).and_then(|it| Some((it, handle_of(it)?)))
+        else {
+            return Plan::nothing();
+        };
+        let mut plan = Plan::nothing();
+        let condition = match BackingVolume::named(world, handle) {
+            Some((order, holding @ BackingVolume::Single(allotment))) => lost(world, allotment)
+                .or_else(|| grow(world, &mut plan, (claim, volume), (order, holding))),
+            Some((order, holding @ BackingVolume::Replicated(record))) => {
+                replicated::closed(world, record)
+                    .map(|why| (CLOSED, why))
+                    .or_else(|| grow(world, &mut plan, (claim, volume), (order, holding)))
+                    .or_else(|| {
+                        Some((DEGRADED, replicated::degraded(world, record, now, &mut plan)?))
+                    })
+            }
+            None if volume.csi.as_ref().is_some_and(|(driver, _)| is_on_disks(driver)) => {
+                let is_replicated = replicated::is_replicated(volume);
+                let kind = if is_replicated { "ReplicatedVolume" } else { "Allotment" };
+                Some((LOST, format!("there is no {kind} {handle}")))
+            }
+            // An export that was there before.
+            None => return plan,
+        };
+        note(&mut plan, (object, claim), volume, condition, now);
+        plan
+    }
+}
+
+fn lost(world: &Cache, Allotment { spec, status, .. }: &Allotment) -> Option<Condition> {
+    let node = &spec.node_name;
+    if spec.nfs.is_none() && world.node(node).is_none() {
+        return Some((
+            LOST,
+            format!("its bytes are on the machine {node}, which has left the cluster"),
+        ));
+    }
+    (status.phase == Some(AllotmentPhase::Lost))
+        .then(|| (LOST, format!("on {node}: {}", status.message)))
+}
+
+fn grow(
+    world: &Cache,
+    plan: &mut Plan,
+    (claim, volume): (&Claim, &Volume),
+    (object, holding): (&Object, BackingVolume<'_>),
+) -> Option<Condition> {
+    let (asked, wanted) = (claim.shape.size, bytes(claim.shape.size));
+    let (ordered, has) = holding.bytes();
+    let is_to_be_ordered = match holding {
+        // Also downwards, when a wish that could not be granted is taken back.
+        BackingVolume::Single(_) => ordered != wanted && ordered.max(wanted) > has,
+        BackingVolume::Replicated(_) if wanted <= ordered.max(has) => false,
+        BackingVolume::Replicated(record) => {
+            match replicated::without_room(world, record, wanted) {
+                Some(why) => return Some((CANNOT_GROW, why)),
+                None => true,
+            }
+        }
+    };
+    if is_to_be_ordered {
+        plan.push(object.patch(None, json!({"spec": {"bytes": wanted}})));
+    }
+    if has < wanted {
+        let resizing = || (RESIZING, format!("to {asked}"));
+        return Some(holding.complaint().map_or_else(resizing, |why| (CANNOT_GROW, why)));
+    }
+    if volume.shape.size < asked {
+        let size = quantity(has).max(asked).to_string();
+        plan.push(volume.head.patch(None, json!({"spec": {"capacity": {"storage": size}}})));
+    }
+    None
+}
+
+/// Brings capacity and our conditions in the claim's status up to date.
+fn note(
+    plan: &mut Plan,
+    (object, claim): (&Object, &Claim),
+    volume: &Volume,
+    condition: Option<Condition>,
+    now: Now,
+) {
+    let is_ours = |it: &&Value| {
+        [RESIZING, CANNOT_GROW, LOST, CLOSED, DEGRADED].iter().any(|name| it["type"] == *name)
+    };
+    let (ours, others): (Vec<&Value>, Vec<&Value>) = claim.conditions.iter().partition(is_ours);
+    let holds = match (&condition, ours.as_slice()) {
+        (Some((name, message)), [said]) => said["type"] == *name && said["message"] == *message,
+        (condition, said) => condition.is_none() && said.is_empty(),
+    };
+    let (size, has_grown) = (volume.shape.size, claim.capacity < volume.shape.size);
+    if holds && !has_grown {
+        return;
+    }
+    let said = condition.as_ref().map(|(name, message)| {
+        json!({"type": name, "status": "True", "message": message, "lastTransitionTime": now.time()})
+    });
+    let conditions: Vec<&Value> = others.into_iter().chain(&said).collect();
+    let status = json!({"conditions": conditions, "capacity": {"storage": size.to_string()}});
+    let step = object.patch(Some("status"), json!({"status": status}));
+    let (severity, reason, message) = match condition {
+        Some((name @ (LOST | CLOSED | DEGRADED), why)) => (Severity::Warning, name, why),
+        Some((CANNOT_GROW, why)) => (Severity::Warning, "VolumeResizeFailed", why),
+        None if has_grown => {
+            (Severity::Normal, "VolumeResizeSuccessful", format!("it has {size} now"))
+        }
+        Some(_) | None => {
+            plan.push(step);
+            return;
+        }
+    };
+    plan.push_told(step, object.notice(COMPONENT, severity, reason, message));
+}

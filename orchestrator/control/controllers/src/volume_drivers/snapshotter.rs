@@ -1,0 +1,126 @@
+//! Snapshots of `local.podium.dev` and `replicated.podium.dev`: each VolumeSnapshotContent of theirs has an Allotment, which is a copy of its volume's.
+//!
+//! The content learns its handle when the copy is whole. One that was lost is never made again: it would be of another moment.
+
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
+use podium_types::{Now, ObjectKey, Propagation, Step};
+use serde_json::json;
+
+use super::{BackingVolume, allotment, is_built_in, is_on_disks, order, replicated, touched};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::garbage_collector::remove_finalizer;
+use crate::plan::Plan;
+use crate::volume_snapshot::{CONTENT_PROTECTION, Content};
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Snapshotter;
+
+impl Controller for Snapshotter {
+    fn name(&self) -> &'static str {
+        "disk-snapshotter"
+    }
+
+    fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let mut keys: Vec<_> =
+            change.after.iter().filter_map(Content::of).map(|_| (*change.key).clone()).collect();
+        let names: Vec<&str> = touched(world, change).into_iter().map(|(name, _)| name).collect();
+        if !names.is_empty() {
+            let concerned = |it: &Content<'_>| {
+                names.contains(&allotment_of(it).as_str())
+                    || it.volume_handle().is_some_and(|it| names.contains(&it))
+            };
+            keys.extend(Content::all(world).filter(concerned).map(|it| (*it.object.key).clone()));
+        }
+        keys
+    }
+
+    fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
+        let content = world.object(key).and_then(Content::of).filter(|it| is_built_in(it.driver()));
+        let step = content.and_then(|content| match content.object.terminating() {
+            true => end(world, &content),
+            false => take(world, &content, now).unwrap_or_else(|why| content.fail(&why, now)),
+        });
+        Plan::of(step.into_iter().collect())
+    }
+}
+
+/// The name that its Allotment has, or will have.
+pub(super) fn allotment_of(content: &Content<'_>) -> String {
+    content.handle().map_or_else(|| format!("snapshot-{}", content.object.uid()), str::to_owned)
+}
+
+/// Whether it keeps the bytes of this Allotment.
+pub(super) fn holds(content: &Content<'_>, name: &str) -> bool {
+    is_on_disks(content.driver()) && content.handle() == Some(name) && !content.is_due()
+}
+
+fn take(world: &Cache, content: &Content<'_>, now: Now) -> Result<Option<Step>, String> {
+    if !is_on_disks(content.driver()) {
+        return Err(format!("{} does not support snapshots", content.driver()));
+    }
+    let name = allotment_of(content);
+    let Some((_, copy)) = allotment(world, &name).filter(|(_, it)| it.spec.snapshot) else {
+        let volume = content.volume_handle().filter(|_| content.handle().is_none());
+        let volume =
+            volume.ok_or_else(|| format!("there is no Allotment {name} that is a snapshot"))?;
+        let spec = copy_of(world, volume, content.object.uid())?;
+        return Ok(Some(order::<Allotment>(&name, &spec)));
+    };
+    let Allotment { spec, status, .. } = copy;
+    match status.phase {
+        _ if world.node(&spec.node_name).is_none() => {
+            Err(format!("the machine {} has left the cluster", spec.node_name))
+        }
+        Some(AllotmentPhase::Ready) if !content.is_ready() => {
+            let taken = content.json["status"]["creationTime"].as_i64();
+            let taken =
+                taken.unwrap_or(i64::try_from(now.wall.as_nanosecond()).unwrap_or_default());
+            Ok(Some(content.object.patch(Some("status"), json!({"status": {
+                "snapshotHandle": name, "readyToUse": true, "restoreSize": status.bytes, "creationTime": taken, "error": null,
+            }}))))
+        }
+        None | Some(AllotmentPhase::Ready | AllotmentPhase::Erased) => Ok(None),
+        Some(AllotmentPhase::Refused | AllotmentPhase::Lost) => {
+            Err(format!("on {}: {}", spec.node_name, status.message))
+        }
+    }
+}
+
+/// What to order for a snapshot of the volume with this handle, for the content with this uid.
+fn copy_of(world: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, String> {
+    match BackingVolume::named(world, handle).filter(|(object, _)| !object.terminating()) {
+        Some((_, BackingVolume::Single(it))) if it.status.was_made() && it.spec.nfs.is_none() => {
+            Ok(AllotmentSpec {
+                snapshot: true,
+                source: handle.to_owned(),
+                made_for: uid.to_owned(),
+                bytes: 0,
+                erase: false,
+                ..it.spec.clone()
+            })
+        }
+        Some((_, BackingVolume::Replicated(volume))) => {
+            replicated::order_of_snapshot(world, volume, uid)
+                .map_err(|why| format!("the volume {handle} {why}"))
+        }
+        Some(_) | None => Err(format!("there is no Allotment {handle}")),
+    }
+}
+
+fn end(world: &Cache, content: &Content<'_>) -> Option<Step> {
+    if !content.is_released() || !content.object.metadata.has_finalizer(CONTENT_PROTECTION) {
+        return None;
+    }
+    // Whoever writes a content may name the bytes of a volume in it.
+    let copy = allotment(world, &allotment_of(content)).filter(|(_, it)| it.spec.snapshot);
+    match copy {
+        Some((object, _)) if content.is_due() => {
+            (!object.terminating()).then(|| object.delete(Propagation::Background))
+        }
+        // It is about to learn that it is kept, or to go as one that was never whole.
+        Some((_, it)) if !it.spec.made_for.is_empty() => None,
+        Some(_) | None => Some(remove_finalizer(content.object, CONTENT_PROTECTION)),
+    }
+}

@@ -1,0 +1,182 @@
+//! Snapshots of volumes, for any driver: what Kubernetes' snapshot controller does.
+//!
+//! ```text
+//!   claim ◄──source── VolumeSnapshot ◄──bound──► VolumeSnapshotContent ◄── the driver takes it, and says how it stands
+//!                           └─ VolumeSnapshotClass: which driver, and whether the bytes go with the snapshot
+//! ```
+//!
+//! [`SnapshotController`] binds the two and tells the snapshot what the content says; [`SnapshotProtection`] keeps contents and source
+//! claims for as long as they are needed. Names of finalizers and annotations are those that the sidecar `csi-snapshotter` goes by.
+//!
+//! Invariant: a snapshot has a content only if the two name each other, the content by the uid. So nobody restores what is another's.
+
+mod binding;
+mod protection;
+
+use podium_types::object::{self, bool_at, str_at};
+use podium_types::{GroupResource, Now, ObjectKey, Step};
+use serde_json::{Value, json};
+
+use crate::cache::Cache;
+use crate::object::{Object, TypedView};
+
+pub use binding::SnapshotController;
+pub use protection::SnapshotProtection;
+
+/// Of the three kinds.
+pub const GROUP: &str = "snapshot.storage.k8s.io";
+/// VolumeSnapshots.
+pub const SNAPSHOTS: GroupResource = GroupResource::new(GROUP, "volumesnapshots");
+/// VolumeSnapshotContents.
+pub const CONTENTS: GroupResource = GroupResource::new(GROUP, "volumesnapshotcontents");
+/// VolumeSnapshotClasses.
+pub const CLASSES: GroupResource = GroupResource::new(GROUP, "volumesnapshotclasses");
+
+/// Keeps a content until its driver has carried out its policy. The driver takes it away.
+pub(crate) const CONTENT_PROTECTION: &str =
+    "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
+/// Keeps a claim until the snapshots of it are taken.
+const SOURCE_PROTECTION: &str = "snapshot.storage.kubernetes.io/pvc-as-source-protection";
+/// On a content: its snapshot is deleted.
+const RELEASED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
+
+/// Whether objects of a resource are kept as [`TypedView::Snapshotting`].
+pub(crate) fn is_kind(resource: &GroupResource) -> bool {
+    [SNAPSHOTS, CONTENTS, CLASSES].contains(resource)
+}
+
+fn json_of<'a>(object: &'a Object, resource: &GroupResource) -> Option<&'a Value> {
+    let TypedView::Snapshotting(json) = &object.view else { return None };
+    (object.key.resource == *resource).then_some(json)
+}
+
+/// A text that is there and not empty.
+fn text<'a>(json: &'a Value, path: &[&str]) -> Option<&'a str> {
+    str_at(json, path).filter(|text| !text.is_empty())
+}
+
+/// A VolumeSnapshot.
+#[derive(Clone, Copy)]
+pub(crate) struct Snapshot<'a> {
+    object: &'a Object,
+    json: &'a Value,
+}
+
+impl<'a> Snapshot<'a> {
+    fn of(object: &'a Object) -> Option<Self> {
+        Some(Self { object, json: json_of(object, &SNAPSHOTS)? })
+    }
+
+    pub(crate) fn named(world: &'a Cache, namespace: &str, name: &str) -> Option<Self> {
+        Self::of(world.object(&ObjectKey::new(SNAPSHOTS, namespace, name))?)
+    }
+
+    fn within(world: &'a Cache, namespace: &str) -> impl Iterator<Item = Self> + use<'a> {
+        world.of_in(&SNAPSHOTS, namespace).filter_map(Self::of)
+    }
+
+    /// The claim that it is to be taken of.
+    fn claim(&self) -> Option<&'a str> {
+        text(self.json, &["spec", "source", "persistentVolumeClaimName"])
+    }
+
+    /// The content that it has or waits for. Once it has had one, its source has no say.
+    fn content_key(&self) -> ObjectKey {
+        let named =
+            self.bound_name().or(text(self.json, &["spec", "source", "volumeSnapshotContentName"]));
+        let name =
+            named.map_or_else(|| format!("snapcontent-{}", self.object.uid()), str::to_owned);
+        ObjectKey::new(CONTENTS, "", name)
+    }
+
+    fn bound_name(&self) -> Option<&'a str> {
+        text(self.json, &["status", "boundVolumeSnapshotContentName"])
+    }
+
+    /// Its content, if the two name each other.
+    pub(crate) fn bound(&self, world: &'a Cache) -> Option<Content<'a>> {
+        let content = Content::of(world.object(&self.content_key())?)?;
+        (content.snapshot_uid() == Some(self.object.uid())).then_some(content)
+    }
+
+    fn is_taken(&self) -> bool {
+        bool_at(self.json, &["status", "readyToUse"])
+            || self.json["status"]["creationTime"].is_string()
+    }
+}
+
+/// A VolumeSnapshotContent.
+#[derive(Clone, Copy)]
+pub(crate) struct Content<'a> {
+    pub(crate) object: &'a Object,
+    pub(crate) json: &'a Value,
+}
+
+impl<'a> Content<'a> {
+    pub(crate) fn of(object: &'a Object) -> Option<Self> {
+        Some(Self { object, json: json_of(object, &CONTENTS)? })
+    }
+
+    pub(crate) fn all(world: &'a Cache) -> impl Iterator<Item = Self> {
+        world.of(&CONTENTS).filter_map(Self::of)
+    }
+
+    pub(crate) fn driver(&self) -> &'a str {
+        text(self.json, &["spec", "driver"]).unwrap_or_default()
+    }
+
+    /// What its driver calls the snapshot, once there is one.
+    pub(crate) fn handle(&self) -> Option<&'a str> {
+        let given = text(self.json, &["spec", "source", "snapshotHandle"]);
+        text(self.json, &["status", "snapshotHandle"]).or(given)
+    }
+
+    /// What its driver calls the volume that it is to be taken of.
+    pub(crate) fn volume_handle(&self) -> Option<&'a str> {
+        text(self.json, &["spec", "source", "volumeHandle"])
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        bool_at(self.json, &["status", "readyToUse"])
+    }
+
+    /// Whether no snapshot has it, or has it any more.
+    pub(crate) fn is_released(&self) -> bool {
+        self.snapshot_uid().is_none() || object::annotation(self.json, RELEASED).is_some()
+    }
+
+    /// Whether its bytes are to go.
+    pub(crate) fn is_due(&self) -> bool {
+        self.object.terminating() && self.is_released() && self.goes_with_snapshot()
+    }
+
+    /// The step by which a driver says why it is not ready, unless it has.
+    pub(crate) fn fail(&self, why: &str, now: Now) -> Option<Step> {
+        fail(self.object, self.json, why, now)
+    }
+
+    fn goes_with_snapshot(&self) -> bool {
+        self.json["spec"]["deletionPolicy"] == "Delete"
+    }
+
+    fn snapshot_key(&self) -> ObjectKey {
+        let named =
+            |field| text(self.json, &["spec", "volumeSnapshotRef", field]).unwrap_or_default();
+        ObjectKey::new(SNAPSHOTS, named("namespace"), named("name"))
+    }
+
+    fn snapshot_uid(&self) -> Option<&'a str> {
+        text(self.json, &["spec", "volumeSnapshotRef", "uid"])
+    }
+
+    fn release(&self) -> Step {
+        self.object.patch(None, json!({"metadata": {"annotations": {RELEASED: "yes"}}}))
+    }
+}
+
+/// Snapshots and contents tell of errors alike.
+fn fail(object: &Object, json: &Value, why: &str, now: Now) -> Option<Step> {
+    let status = json!({"readyToUse": false, "error": {"message": why, "time": now.time()}});
+    (json["status"]["error"]["message"] != why)
+        .then(|| object.patch(Some("status"), json!({"status": status})))
+}

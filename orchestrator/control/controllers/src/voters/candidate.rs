@@ -1,0 +1,100 @@
+//! The machines of the cluster, as far as it matters who of them votes.
+
+use std::sync::Arc;
+
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta as Metadata;
+use podium_types::kinds::core::node::is_behind_nat;
+use podium_types::{Machine, ObjectKey, Step, VoterEligibility};
+use serde_json::json;
+
+use super::Members;
+use crate::cache::{Cache, NodeInfo};
+use crate::node_health::Liveness;
+use crate::node_lifecycle::condition;
+
+/// Conditions of a Node with which it gets no vote: the store needs memory and a disk.
+const PRESSURES: [&str; 2] = ["MemoryPressure", "DiskPressure"];
+
+/// A machine that may be asked to vote, or does.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VoterCandidate {
+    /// The name of its Machine and its Node.
+    pub name: String,
+    /// Its public identity key, as its Machine has it.
+    pub key: String,
+    /// What an administrator, or the token that it joined with, says of its vote; behind NAT it is denied one.
+    pub voting: Option<VoterEligibility>,
+    /// Where it stands; empty if nothing is said.
+    pub zone: String,
+    /// Whether it lives, is ready, has room, and nobody works on it.
+    pub fit: bool,
+    /// Whether somebody works on it.
+    pub cordoned: bool,
+    /// Whether it has said that its disk is dying.
+    pub failing: bool,
+    /// What it has: the store is kept in it.
+    pub memory_bytes: i64,
+}
+
+/// All machines that have said who they are, by name.
+#[must_use]
+pub fn contenders(world: &Cache) -> Vec<VoterCandidate> {
+    let machines = world.all::<Machine>().filter_map(|(key, machine)| {
+        let identity = machine.spec.identity_key.clone().filter(|it| !it.is_empty())?;
+        let nodes = world.nodes();
+        let id = nodes.id(&key.name);
+        let book = id.map(|id| nodes.book(id));
+        let node = book.and_then(|book| book.node.as_deref());
+        let lives =
+            world.judgement(&key.name).is_none_or(|judgement| judgement.life == Liveness::Alive);
+        Some(VoterCandidate {
+            name: key.name.clone(),
+            key: identity,
+            voting: match machine.spec.voting {
+                Some(VoterEligibility::Expelled) => Some(VoterEligibility::Expelled),
+                // The members of the store have to reach each other both ways.
+                _ if node.is_some_and(is_behind_nat) => Some(VoterEligibility::Denied),
+                voting => voting,
+            },
+            zone: id.and_then(|id| nodes.zone(id)).unwrap_or_default().to_owned(),
+            fit: lives && node.is_some_and(is_fit),
+            cordoned: node.is_some_and(is_cordoned),
+            failing: node.is_some_and(|node| condition::is(node, "DiskFailing", "True")),
+            memory_bytes: book.map_or(0, memory_bytes),
+        })
+    });
+    machines.collect()
+}
+
+/// The steps that take the word of silent machines that they vote, where others have their seats now.
+#[must_use]
+pub fn corrections(world: &Cache, members: &Members) -> Vec<Step> {
+    let votes = |key: &str| members.all.values().any(|it| it.votes && it.key == key);
+    let wrong = world.all::<Machine>().filter(|(key, machine)| {
+        let says_so = machine.status.as_ref().is_some_and(|status| status.voter == Some(true));
+        let silent = || world.judgement(&key.name).is_some_and(|it| it.life == Liveness::Dead);
+        says_so && silent() && !votes(machine.spec.identity_key.as_deref().unwrap_or_default())
+    });
+    let correct = |(key, machine): (&Arc<ObjectKey>, &Arc<Machine>)| {
+        let Metadata { uid, resource_version, .. } = &machine.metadata;
+        let of = json!({"uid": uid, "resourceVersion": resource_version});
+        let patch = json!({"metadata": of, "status": {"voter": false}});
+        Step::Patch { key: (**key).clone(), subresource: Some("status"), patch }
+    };
+    wrong.map(correct).collect()
+}
+
+/// Taints are for pods: what is kept free for the store has some.
+fn is_fit(node: &Node) -> bool {
+    let presses = |kind: &&str| condition::is(node, kind, "True");
+    condition::is(node, "Ready", "True") && !is_cordoned(node) && !PRESSURES.iter().any(presses)
+}
+
+fn is_cordoned(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
+}
+
+fn memory_bytes(book: &NodeInfo) -> i64 {
+    book.allocatable.get("memory")
+}

@@ -1,0 +1,331 @@
+//! The choice of those who should vote, and the next step towards it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use podium_types::VoterEligibility;
+
+use super::{Change, Member, VoterCandidate, VoterTimeouts};
+use crate::planted_bugs::{self, Bug};
+
+/// With fewer voters, none may die.
+const FEWEST: usize = 3;
+
+/// A machine, a member of the store, or both.
+#[derive(Debug, Clone)]
+pub(super) struct Participant {
+    pub(super) name: String,
+    pub(super) key: String,
+    pub(super) voting: Option<VoterEligibility>,
+    zone: String,
+    pub(super) fit: bool,
+    cordoned: bool,
+    failing: bool,
+    memory_bytes: i64,
+    /// Its id in the store, if it gets the log.
+    pub(super) member: Option<u64>,
+    pub(super) votes: bool,
+    pub(super) follows: bool,
+    pub(super) leads: bool,
+    /// For how long it has been as it is: a member that follows or does not, a machine that is fit or not.
+    pub(super) span: Duration,
+}
+
+impl Participant {
+    pub(super) fn of(machine: &VoterCandidate) -> Self {
+        Self {
+            name: machine.name.clone(),
+            key: machine.key.clone(),
+            voting: match machine.voting {
+                Some(VoterEligibility::Expelled) => Some(VoterEligibility::Expelled),
+                _ if machine.failing => Some(VoterEligibility::Denied),
+                voting => voting,
+            },
+            zone: machine.zone.clone(),
+            fit: machine.fit,
+            cordoned: machine.cordoned,
+            failing: machine.failing,
+            memory_bytes: machine.memory_bytes,
+            member: None,
+            votes: false,
+            follows: false,
+            leads: false,
+            span: Duration::ZERO,
+        }
+    }
+
+    /// A member without a Machine: it has none yet, or it was deleted.
+    pub(super) fn stranger(member: &Member) -> Self {
+        Self::of(&VoterCandidate {
+            name: format!("key {}", member.key),
+            key: member.key.clone(),
+            voting: None,
+            zone: String::new(),
+            fit: false,
+            cordoned: false,
+            failing: false,
+            memory_bytes: 0,
+        })
+    }
+
+    fn is_voter(&self) -> bool {
+        self.votes && self.member.is_some()
+    }
+}
+
+/// What speaks for a machine, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Preference {
+    /// An administrator wants it to vote.
+    Preferred,
+    /// It votes.
+    Seated,
+    /// It could.
+    Able,
+    /// It could, but others shall before it.
+    Reserve,
+    /// It votes and shall not.
+    Unwanted,
+}
+
+/// Everybody, at one moment.
+pub(super) struct Selection<'a> {
+    pub(super) people: &'a [Participant],
+    pub(super) most: usize,
+    pub(super) patience: VoterTimeouts,
+}
+
+type Voters<'a> = Vec<&'a Participant>;
+
+impl<'a> Selection<'a> {
+    /// The next step towards the voters that there should be.
+    pub(super) fn next(&self) -> Option<Change> {
+        let now: Voters = self.people.iter().filter(|it| it.is_voter()).collect();
+        // Without a majority nothing can be changed; a new leader has not heard of it yet.
+        if margin(&now) < 0 {
+            return None;
+        }
+        if let Some(to) = relief(&now) {
+            return Some(Change::HandOver { to });
+        }
+        let best = self.choose();
+        let goal = if self.is_better(&now, &best) { Some(best) } else { self.spread(&now) };
+        match goal {
+            Some(goal) => self.towards(&now, &goal),
+            None => self.dismissed(&now).map(|member| Change::Dismiss { member }),
+        }
+    }
+
+    /// What speaks for a machine; nothing if it may not vote, or cannot.
+    fn claim(&self, person: &Participant) -> Option<Preference> {
+        let usual = if person.is_voter() {
+            if self.has_left(person) {
+                return None;
+            }
+            Preference::Seated
+        } else {
+            person.voting?;
+            if !self.is_able(person) {
+                return None;
+            }
+            Preference::Able
+        };
+        match person.voting {
+            None | Some(VoterEligibility::Allowed) => Some(usual),
+            Some(VoterEligibility::Preferred) => Some(Preference::Preferred),
+            Some(VoterEligibility::Reserve) => Some(Preference::Reserve),
+            Some(VoterEligibility::Denied) => person.is_voter().then_some(Preference::Unwanted),
+            Some(VoterEligibility::Expelled) => None,
+        }
+    }
+
+    /// Whether a voter has been away for too long.
+    fn has_left(&self, voter: &Participant) -> bool {
+        let patience = match voter.cordoned {
+            _ if planted_bugs::active(Bug::ReplaceWhoReboots) => Duration::from_secs(5),
+            true => self.patience.maintenance,
+            false => self.patience.away,
+        };
+        !voter.follows && voter.span >= patience
+    }
+
+    /// Whether a machine that does not vote could. One that gets the log already is given time to take it.
+    fn is_able(&self, person: &Participant) -> bool {
+        match person.member {
+            None => person.fit,
+            Some(_) if person.follows => true,
+            Some(_) if person.fit => person.span < self.patience.away,
+            Some(_) => person.span < self.patience.entering,
+        }
+    }
+
+    /// Those who should vote.
+    fn choose(&self) -> Voters<'a> {
+        let claims = self.people.iter().filter_map(|it| Some((self.claim(it)?, it)));
+        let mut left: Vec<(Preference, &Participant)> = claims.collect();
+        let size = self.size(&left);
+        let mut chosen = Voters::new();
+        let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
+        while chosen.len() < size {
+            let rank = |(claim, it): &(Preference, &'a Participant)| {
+                let beside = zones.get(it.zone.as_str()).copied().unwrap_or_default();
+                // Where more are preferred than there are seats, who reboots does not lose its own to another.
+                let waits = *claim == Preference::Preferred && !it.is_voter();
+                let away = it.is_voter() && !it.follows;
+                let rest = (it.member.is_none(), Reverse(it.memory_bytes), &it.name);
+                (*claim, !it.leads, waits, away, beside, rest)
+            };
+            let best =
+                (0..left.len()).min_by(|one, other| rank(&left[*one]).cmp(&rank(&left[*other])));
+            let Some(best) = best else { break };
+            let (_, person) = left.swap_remove(best);
+            *zones.entry(&person.zone).or_default() += 1;
+            chosen.push(person);
+        }
+        chosen
+    }
+
+    /// How many should vote. Who is away keeps the number as it is, and does not make it larger.
+    fn size(&self, claims: &[(Preference, &Participant)]) -> usize {
+        let welcome = || claims.iter().filter(|(claim, _)| *claim < Preference::Reserve);
+        let here = welcome().filter(|(_, it)| !it.is_voter() || it.follows).count();
+        let now = self.people.iter().filter(|it| it.is_voter()).count();
+        let kept = odd(welcome().count(), self.most).min(now);
+        odd(here, self.most).max(kept).max(claims.len().min(FEWEST).min(self.most))
+    }
+
+    /// Whether these should vote instead of those who do: more may die then, or something else is put right and one may.
+    fn is_better(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
+        let leaves = |it: &&&Participant| !has(then, it);
+        let (before, after) = (margin(now), margin(then));
+        let expels =
+            now.iter().filter(leaves).any(|it| it.voting == Some(VoterEligibility::Expelled));
+        after > before || (after >= 1 && self.is_wrong(now, then)) || (after >= 0 && expels)
+    }
+
+    /// Whether something is wrong with those who vote that others would put right.
+    fn is_wrong(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
+        let too_many = now.len() > self.most || (now.len() > 2 && now.len().is_multiple_of(2));
+        let mut leave = now.iter().filter(|it| !has(then, it));
+        let prefers =
+            then.iter().any(|it| it.voting == Some(VoterEligibility::Preferred) && !it.is_voter());
+        let gives_way = |it: &&Participant| match it.voting {
+            Some(
+                VoterEligibility::Reserve | VoterEligibility::Denied | VoterEligibility::Expelled,
+            ) => true,
+            Some(VoterEligibility::Allowed) | None => prefers,
+            Some(VoterEligibility::Preferred) => false,
+        };
+        too_many || leave.any(gives_way)
+    }
+
+    /// The voters with one exchanged, if they are better spread over zones then. Only when all is well.
+    fn spread(&self, now: &Voters<'a>) -> Option<Voters<'a>> {
+        if now.len() < FEWEST || !self.is_calm(now) {
+            return None;
+        }
+        let is_able =
+            |it: &&Participant| !it.is_voter() && self.claim(it) == Some(Preference::Able);
+        let mut able: Voters = self.people.iter().filter(is_able).collect();
+        able.retain(|it| it.member.is_some() || it.span >= self.patience.steady);
+        // One of each zone is enough to try.
+        able.sort_by_key(|it| (&it.zone, it.member.is_none(), Reverse(it.memory_bytes), &it.name));
+        able.dedup_by_key(|it| &it.zone);
+        let seated = || now.iter().filter(|it| self.claim(it) == Some(Preference::Seated));
+        let exchanges = able.iter().flat_map(|enters| {
+            seated().map(|leaves| {
+                let stay = now.iter().copied().filter(|it| it.key != leaves.key);
+                let then: Voters = stay.chain([*enters]).collect();
+                let rank = (crowding(&then), leaves.leads, enters.member.is_none());
+                ((rank, &enters.name, &leaves.name), then)
+            })
+        });
+        let best = exchanges.min_by(|(one, _), (other, _)| one.cmp(other));
+        best.map(|(_, then)| then).filter(|then| crowding(then) < crowding(now))
+    }
+
+    fn is_calm(&self, now: &Voters<'_>) -> bool {
+        now.iter().all(|it| it.follows && (it.leads || it.span >= self.patience.steady))
+    }
+
+    /// One step from those who vote to those who should.
+    fn towards(&self, now: &Voters<'_>, goal: &Voters<'_>) -> Option<Change> {
+        if let Some(next) = goal.iter().find(|it| it.member.is_none()) {
+            return Some(Change::Learn { name: next.name.clone(), key: next.key.clone() });
+        }
+        let waits = |it: &&&Participant| !it.votes && !it.follows;
+        if goal.iter().any(|it| waits(&it)) && !planted_bugs::active(Bug::ElectWhoLags) {
+            return None;
+        }
+        let stays = |it: &&&Participant| it.is_voter() && it.follows && !it.leads;
+        let successor = goal.iter().filter(stays).min_by_key(|it| it.failing);
+        let successor = successor.and_then(|it| it.member);
+        match successor.filter(|_| !goal.iter().any(|it| it.leads)) {
+            Some(to) => Some(Change::HandOver { to }),
+            None => Some(Change::Elect {
+                voters: goal.iter().filter_map(|it| it.member).collect(),
+                enter: names(goal, now),
+                leave: names(now, goal),
+            }),
+        }
+    }
+
+    /// A member without a vote that is there for nothing. One that could vote may still be needed while not all is well.
+    fn dismissed(&self, now: &Voters<'_>) -> Option<u64> {
+        let calm = self.is_calm(now);
+        let is_idle = |it: &&Participant| {
+            let may = !matches!(
+                it.voting,
+                None | Some(VoterEligibility::Denied | VoterEligibility::Expelled)
+            );
+            !may || !self.is_able(it) || (calm && it.follows && it.span >= self.patience.steady)
+        };
+        let mut learners = self.people.iter().filter(|it| it.member.is_some() && !it.votes);
+        learners.find(is_idle).and_then(|it| it.member)
+    }
+}
+
+/// Who is to lead instead of one whose disk is failing; that needs no machine for its seat.
+fn relief(voters: &Voters<'_>) -> Option<u64> {
+    voters.iter().find(|it| it.leads && it.failing)?;
+    let is_welcome = |it: &Participant| {
+        !matches!(it.voting, Some(VoterEligibility::Denied | VoterEligibility::Expelled))
+    };
+    voters.iter().find(|it| it.follows && is_welcome(it))?.member
+}
+
+/// The largest odd number of voters among so many machines. Two stay two: one alone would keep the only copy.
+fn odd(machines: usize, most: usize) -> usize {
+    match machines.min(most) {
+        few @ 0..=2 => few,
+        many if many.is_multiple_of(2) => many - 1,
+        many => many,
+    }
+}
+
+/// How many of the voters that are here may die before they are no majority. Who has yet to get the log counts as here: nobody votes
+/// before.
+fn margin(voters: &Voters<'_>) -> i64 {
+    let here = voters.iter().filter(|it| it.follows || !it.votes).count();
+    let majority = voters.len() / 2 + 1;
+    i64::try_from(here).unwrap_or(i64::MAX).saturating_sub_unsigned(majority as u64)
+}
+
+/// The smaller, the better they are spread over zones.
+fn crowding(voters: &Voters<'_>) -> usize {
+    let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
+    voters.iter().for_each(|it| *zones.entry(&it.zone).or_default() += 1);
+    zones.values().map(|count| count * count).sum()
+}
+
+fn has(voters: &Voters<'_>, person: &Participant) -> bool {
+    voters.iter().any(|it| it.key == person.key)
+}
+
+/// The names of those who are not among the others.
+fn names(of: &Voters<'_>, without: &Voters<'_>) -> Vec<String> {
+    let names: BTreeSet<&String> =
+        of.iter().filter(|it| !has(without, it)).map(|it| &it.name).collect();
+    names.into_iter().cloned().collect()
+}

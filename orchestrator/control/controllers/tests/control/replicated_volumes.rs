@@ -1,0 +1,364 @@
+//! The leader and the nodes' keepers together. `n1` leads, takes no pods and has no room, unless a test says otherwise.
+
+use podium_controllers::volume_snapshot::{CLASSES, SNAPSHOTS};
+use podium_types::kind::resources::{ALLOTMENTS, MACHINES, PODS, REPLICATED_VOLUMES};
+use podium_types::kinds::podium::replicated_volume::{
+    MIN_IN_SYNC, REPLICATED_DRIVER, ReplicatedVolume,
+};
+use podium_types::{ObjectKey, Propagation, kinds, object, validation};
+use serde_json::{Value, json};
+
+use super::snapshots::{from_monday, make, of_data, with_kinds_of_snapshots};
+use super::upgrade;
+use crate::support::objects::{self, node_key};
+use crate::support::replicated_volumes::ReplicatedCluster;
+use crate::support::storage::{claim, claim_key, claim_spec, of_storage, only_on, user, volume};
+use crate::{assert_at_rest, cluster};
+
+const GIB: u64 = 1 << 30;
+
+/// Machines from `n2` on, in these zones. The class `two` waits 30 s for a machine.
+fn machines(zones: &[&str]) -> ReplicatedCluster {
+    let mut cluster = cluster(1);
+    if cluster.api.get(&objects::namespace_key("kube-system")).is_none() {
+        cluster.put(objects::namespace("kube-system"));
+    }
+    cluster.respec(&node_key("n1"), json!({"unschedulable": true}));
+    let spec = json!({"attachRequired": false, "storageCapacity": true});
+    cluster.put(of_storage("CSIDriver", REPLICATED_DRIVER, json!({"spec": spec})));
+    let mut world = ReplicatedCluster::new(cluster);
+    world.class("two", &json!({"rebuildAfterSeconds": "30"}));
+    zones.iter().zip(2..).for_each(|(zone, number)| world.add(&format!("n{number}"), zone));
+    world.cluster.settle();
+    world.cluster.lead("n1");
+    world
+}
+
+/// And a StatefulSet whose one pod runs.
+fn with_database(zones: &[&str]) -> ReplicatedCluster {
+    let mut world = machines(zones);
+    let template = json!({"metadata": {"name": "data"}, "spec": claim_spec("two", "1Gi")});
+    let spec = json!({"volumeClaimTemplates": [template]});
+    world.cluster.make_with(objects::workload("StatefulSet", "db"), spec);
+    world.until(20, |it| it.mounted() == ["n2"] && it.copies(DATA).len() == 2 && it.is_whole(DATA));
+    world
+}
+
+const DATA: &str = "data-db-0";
+
+impl ReplicatedCluster {
+    fn add(&mut self, name: &str, zone: &str) {
+        let mut node = objects::node(name, 2000, 20);
+        if !zone.is_empty() {
+            node["metadata"]["labels"]["topology.kubernetes.io/zone"] = json!(zone);
+        }
+        self.cluster.put(node);
+        self.cluster.put(json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": name}, "spec": {}}));
+        let room = json!({"status": {"room": [{"bytes": 8 * GIB}]}});
+        self.cluster.patch(&ObjectKey::new(MACHINES, "", name), Some("status"), room);
+    }
+
+    fn class(&mut self, name: &str, parameters: &Value) {
+        let mode = if name == "two" { "WaitForFirstConsumer" } else { "Immediate" };
+        let class = json!({"provisioner": REPLICATED_DRIVER, "parameters": parameters, "volumeBindingMode": mode, "allowVolumeExpansion": true});
+        self.cluster.put(of_storage("StorageClass", name, class));
+    }
+
+    /// Of the class `now`. Each has been opened, to be grown: until then a blank copy is in sync as it is.
+    fn three_used_claims(&mut self) -> [&'static str; 3] {
+        let names = ["a", "b", "c"];
+        names.iter().for_each(|name| self.cluster.put(claim(name, "now", "1Gi")));
+        self.until(20, |it| names.iter().all(|name| it.is_whole(name)));
+        let more = json!({"resources": {"requests": {"storage": "2Gi"}}});
+        names.iter().for_each(|name| self.cluster.respec(&claim_key(name), more.clone()));
+        let has_grown =
+            |it: &Self, name| it.is_whole(name) && it.volume(name).status.bytes == 2 * GIB;
+        self.until(20, |it| names.into_iter().all(|name| has_grown(it, name)));
+        names
+    }
+
+    fn volume(&self, claim: &str) -> ReplicatedVolume {
+        let all = self.cluster.api.world().all::<ReplicatedVolume>();
+        let mut its = all.filter(|(_, it)| it.spec.claim == format!("default/{claim}"));
+        its.next().map(|(_, it)| (**it).clone()).unwrap_or_default()
+    }
+
+    /// The nodes of the copies that count.
+    fn copies(&self, claim: &str) -> Vec<String> {
+        let mut nodes: Vec<_> =
+            self.volume(claim).spec.members().map(|it| it.node_name.clone()).collect();
+        nodes.sort();
+        nodes
+    }
+
+    fn is_whole(&self, claim: &str) -> bool {
+        let volume = self.volume(claim);
+        [volume.in_sync().count(), volume.spec.members().count()]
+            == [volume.spec.replicas as usize; 2]
+            && self.cluster.binding(claim).starts_with("Bound")
+    }
+
+    fn conditions(&self, claim: &str) -> String {
+        let status = self.cluster.status(&claim_key(claim));
+        let each = object::list_at(&status, &["conditions"]).iter();
+        each.map(|it| format!("{} {}", it["type"], it["message"])).collect()
+    }
+
+    fn has_told(&self, reason: &str, words: &str) -> bool {
+        self.cluster.told(reason).iter().any(|it| it.to_string().contains(words))
+    }
+}
+
+#[test]
+fn copies_lie_in_different_zones_and_go_with_their_claim() {
+    let mut world = with_database(&["a", "a", "b"]);
+    assert_eq!(world.copies(DATA), ["n2", "n4"]);
+    assert_at_rest(&world.cluster);
+    let set = objects::key_of(&objects::workload("StatefulSet", "db"));
+    world.cluster.delete(&set, Propagation::Background);
+    world.cluster.delete(&claim_key(DATA), Propagation::Background);
+    world.until(20, |it| it.cluster.names(&REPLICATED_VOLUMES).is_empty());
+    assert_eq!(world.files(), 0);
+    assert_at_rest(&world.cluster);
+}
+
+#[test]
+fn a_class_that_cannot_be_served_says_why() {
+    let mut world = machines(&["", ""]);
+    for (class, parameters, why) in [
+        ("three", json!({"copies": "3"}), "3 copies need as many machines"),
+        ("four", json!({"copies": "4"}), "parameters.copies is 2 or 3"),
+        ("none", json!({"minInSyncCopies": "0"}), "minInSyncCopies must be between 1 and"),
+        ("more", json!({"copies": "3", "minInSyncCopies": "4"}), "and parameters.copies (3)"),
+        ("odd", json!({"colour": "red"}), "has no parameter"),
+    ] {
+        world.class(class, &parameters);
+        world.cluster.put(claim(class, class, "1Gi"));
+        world.until(5, |it| it.has_told("ProvisioningFailed", why));
+    }
+    world.add("n4", "");
+    world.until(10, |it| it.is_whole("three"));
+    assert_eq!(world.copies("three"), ["n2", "n3", "n4"]);
+}
+
+#[test]
+fn a_machine_that_refuses_its_copy_is_passed_over() {
+    let mut world = machines(&["", "", ""]);
+    world.broken.insert("n3".to_owned());
+    world.cluster.put(claim("data", "two", "1Gi"));
+    world.cluster.put(user("app", "data"));
+    world.until(20, |it| it.mounted() == ["n2"] && it.is_whole("data"));
+    assert_eq!(world.copies("data"), ["n2", "n4"]);
+}
+
+#[test]
+fn a_lost_machines_pod_opens_its_volume_elsewhere_within_10_seconds_and_not_within_6() {
+    let mut world = with_database(&["", "", ""]);
+    let first = world.cluster.pod("db-0")["metadata"]["uid"].clone();
+    world.switch("n2", false);
+    let replaced = world.until(8, |it| it.cluster.pod("db-0")["metadata"]["uid"] != first);
+    assert!(replaced.as_secs() >= 6, "its node may only be cut off: {replaced:?}");
+    world.until(2, |it| it.mounted() == ["n3"]);
+    assert_eq!(world.cluster.names(&PODS), ["db-0"]);
+    assert!(world.conditions(DATA).contains("VolumeDegraded"), "{}", world.conditions(DATA));
+    // It is back in time, and only catches up.
+    world.switch("n2", true);
+    world.until(15, |it| it.is_whole(DATA) && it.conditions(DATA).is_empty());
+    assert_eq!(
+        (world.copies(DATA), world.volume(DATA).spec.last_copy),
+        (vec!["n2".to_owned(), "n3".to_owned()], 2)
+    );
+    assert_at_rest(&world.cluster);
+}
+
+#[test]
+fn a_pod_that_has_another_volume_too_stays_with_its_lost_machine() {
+    let mut world = machines(&["", "", ""]);
+    let mut plain = volume("plain", "", "1Gi");
+    plain["spec"]["nodeAffinity"] = only_on("n2");
+    let mut pod = user("app", "data");
+    let other = json!({"name": "other", "persistentVolumeClaim": {"claimName": "other"}});
+    pod["spec"]["volumes"].as_array_mut().expect("a list").push(other);
+    for object in [plain, claim("other", "", "1Gi"), claim("data", "two", "1Gi"), pod] {
+        world.cluster.put(object);
+    }
+    world.until(20, |it| it.mounted() == ["n2"] && it.is_whole("data"));
+    world.switch("n2", false);
+    world.run(20);
+    assert_eq!(world.cluster.names(&PODS), ["app"]);
+}
+
+#[test]
+fn a_copy_that_stays_away_is_rebuilt_before_it_is_given_up() {
+    let mut world = with_database(&["", "", ""]);
+    world.switch("n3", false);
+    world.is_slow = true;
+    world.run(25);
+    assert_eq!(world.copies(DATA), ["n2", "n3"]);
+    world.run(20);
+    assert_eq!(world.copies(DATA), ["n2", "n3", "n4"]);
+    world.is_slow = false;
+    world.until(5, |it| it.copies(DATA) == ["n2", "n4"] && it.is_whole(DATA));
+    world.switch("n3", true);
+    world.until(10, |it| it.volume(DATA).spec.copies.len() == 2 && it.files() == 2);
+    assert_at_rest(&world.cluster);
+}
+
+#[test]
+fn a_stale_copy_is_not_opened_until_the_loss_is_accepted() {
+    let mut world = with_database(&["", "", "", ""]);
+    world.switch("n3", false);
+    world.until(10, |it| it.volume(DATA).in_sync().count() == 1);
+    world.switch("n2", false);
+    world.switch("n3", true);
+    world.run(60);
+    assert!(world.mounted().is_empty() && world.conditions(DATA).contains("VolumeClosed"));
+    assert_eq!(world.copies(DATA), ["n2", "n3"]);
+    assert_eq!(world.cluster.pod("db-0")["spec"]["nodeName"], "n2");
+    let volume = world.volume(DATA);
+    let key = ObjectKey::new(REPLICATED_VOLUMES, "", volume.metadata.name.unwrap_or_default());
+    world.cluster.respec(&key, json!({"acceptedLoss": {"copy": 2, "epoch": volume.status.epoch}}));
+    world.until(20, |it| {
+        it.mounted() == ["n3"] && it.copies(DATA) == ["n3", "n4"] && it.is_whole(DATA)
+    });
+}
+
+#[test]
+fn a_loss_that_was_accepted_and_not_taken_is_forgotten_when_the_volume_is_back() {
+    let mut world = with_database(&["", ""]);
+    let volume = world.volume(DATA);
+    let key = ObjectKey::new(REPLICATED_VOLUMES, "", volume.metadata.name.unwrap_or_default());
+    world.cluster.respec(&key, json!({"acceptedLoss": {"copy": 2, "epoch": volume.status.epoch}}));
+    world.cluster.settle();
+    assert_eq!(world.volume(DATA).spec.accepted_loss, None);
+}
+
+#[test]
+fn a_copy_goes_where_the_pod_has_to_run_and_leaves_a_machine_that_stays_drained() {
+    let mut world = with_database(&["", "", "", ""]);
+    for node in ["n2", "n3"] {
+        world.cluster.respec(&node_key(node), json!({"unschedulable": true}));
+    }
+    world.cluster.delete_pod("db-0");
+    world.until(20, |it| it.mounted() == ["n4"]);
+    assert!(world.has_told("CopyAdded", "n4: a pod has to run there"));
+    world.until(60, |it| it.copies(DATA) == ["n4", "n5"] && it.is_whole(DATA) && it.files() == 2);
+    assert_at_rest(&world.cluster);
+}
+
+#[test]
+fn a_new_machine_gets_its_share_one_copy_at_a_time() {
+    let mut world = machines(&["", ""]);
+    world.class("now", &json!({}));
+    let names = world.three_used_claims();
+    world.is_slow = true;
+    world.add("n4", "");
+    world.run(20);
+    assert_eq!(world.files(), 7);
+    world.is_slow = false;
+    world.run(20);
+    let on =
+        |node: &str| names.iter().filter(|it| world.copies(it).contains(&node.to_owned())).count();
+    assert_eq!((["n2", "n3", "n4"].map(on), world.files()), ([2; 3], 6));
+    assert_at_rest(&world.cluster);
+}
+
+#[test]
+fn a_machine_fills_two_copies_at_a_time() {
+    let mut world = machines(&["", ""]);
+    world.class("now", &json!({"rebuildAfterSeconds": "1"}));
+    let names = world.three_used_claims();
+    world.switch("n3", false);
+    world.run(10);
+    world.is_slow = true;
+    world.add("n4", "");
+    world.run(30);
+    assert_eq!(world.files(), 8);
+    world.is_slow = false;
+    world.until(30, |it| names.iter().all(|name| it.copies(name) == ["n2", "n4"]));
+}
+
+#[test]
+fn an_upgrade_waits_until_the_other_copy_has_caught_up() {
+    let mut world = with_database(&["", "", ""]);
+    world.switch("n3", false);
+    world.until(10, |it| it.volume(DATA).in_sync().count() == 1);
+    world.is_slow = true;
+    world.switch("n3", true);
+    for name in ["n2", "n3", "n4"] {
+        upgrade::set_os(&mut world.cluster, name, &json!({"running": upgrade::slot("0.1.0")}));
+    }
+    world.run(10);
+    upgrade::ask(&mut world.cluster, "0.2.0");
+    world.run(1);
+    assert!(upgrade::obey(&mut world.cluster, "n2", false), "n2 is the first");
+    world.run(20);
+    let status = world.cluster.status(&upgrade::upgrade_key()).to_string();
+    assert!(status.contains("data-db-0 are catching up") && world.mounted() == ["n2"], "{status}");
+    world.is_slow = false;
+    world.until(20, |it| it.mounted() == ["n3"]);
+}
+
+#[test]
+fn it_grows_as_far_as_all_its_machines_have_room() {
+    let mut world = with_database(&["", ""]);
+    let ask = |world: &mut ReplicatedCluster, size| {
+        world
+            .cluster
+            .respec(&claim_key(DATA), json!({"resources": {"requests": {"storage": size}}}));
+    };
+    ask(&mut world, "20Gi");
+    world.until(5, |it| it.conditions(DATA).contains("there is no room for 19Gi more"));
+    ask(&mut world, "2Gi");
+    world.until(10, |it| it.cluster.status(&claim_key(DATA))["capacity"]["storage"] == "2Gi");
+    assert_eq!((world.volume(DATA).status.bytes, world.conditions(DATA).as_str()), (2 * GIB, ""));
+}
+
+#[test]
+fn a_snapshot_is_of_the_idle_copy_and_restores_and_clones_are_replicated() {
+    let mut world = machines(&["", "", ""]);
+    with_kinds_of_snapshots(&mut world.cluster);
+    let metadata = json!({"name": "two", "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}});
+    let class = json!({"kind": "VolumeSnapshotClass", "metadata": metadata, "driver": REPLICATED_DRIVER, "deletionPolicy": "Delete"});
+    make(&mut world.cluster, CLASSES, class);
+    world.cluster.put(claim("data", "two", "1Gi"));
+    world.cluster.put(user("app", "data"));
+    world.until(20, |it| it.mounted() == ["n2"] && it.is_whole("data"));
+    let snapshot = of_data(&mut world.cluster);
+    world.until(20, |it| it.cluster.status(&snapshot)["readyToUse"] == true && it.is_whole("data"));
+    assert_eq!(world.cluster.api.list(&ALLOTMENTS)[0].1["spec"]["nodeName"], "n3");
+    let clone = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "data"}});
+    for (name, source) in [("restored", from_monday()), ("cloned", clone)] {
+        world.cluster.make_with(claim(name, "two", "1Gi"), source);
+        world.until(30, |it| it.is_whole(name));
+        assert_eq!(world.volume(name).spec.copies[0].node_name, "n3");
+    }
+    world.cluster.delete(&snapshot, Propagation::Background);
+    world.until(20, |it| {
+        it.cluster.names(&ALLOTMENTS).is_empty() && it.cluster.names(&SNAPSHOTS).is_empty()
+    });
+    assert_at_rest(&world.cluster);
+}
+
+#[test]
+fn class_minimum_blocks_a_degraded_volume_until_the_annotation_lowers_it() {
+    let mut world = machines(&["", ""]);
+    world.class("strict", &json!({"minInSyncCopies": "2"}));
+    world.cluster.put(claim("data", "strict", "1Gi"));
+    world.until(20, |it| it.is_whole("data"));
+    world.switch("n3", false);
+    world.until(20, |it| it.conditions("data").contains("writes need 2"));
+    world.cluster.put(user("app", "data"));
+    world.run(30);
+    assert!(world.volume("data").status.open && world.mounted().is_empty());
+
+    let (key, old) = world.cluster.api.list(&REPLICATED_VOLUMES).remove(0);
+    let definition = &kinds::stored(&REPLICATED_VOLUMES).expect("served").definition;
+    for invalid in ["0", "3", "two"] {
+        let mut new = old.clone();
+        object::set_annotation(&mut new, MIN_IN_SYNC, Some(invalid));
+        assert_eq!(validation::update(definition, &new, &old).len(), 1, "{invalid}");
+    }
+    world.cluster.patch(&key, None, json!({"metadata": {"annotations": {MIN_IN_SYNC: "1"}}}));
+    world.until(5, |it| it.mounted() == ["n2"]);
+}

@@ -1,0 +1,187 @@
+//! Promises that controllers must keep at every moment, checked after every write.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_controllers::Cache;
+use podium_controllers::driver::Call;
+use podium_controllers::pod::Pod;
+use podium_pod_lifecycle::resources::{Usage, allocatable};
+use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, Step, object};
+
+/// A promise that was broken.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Invariant {
+    /// A pod that is bound was to be bound again.
+    BoundOnce(ObjectKey),
+    /// A node got more than it offers.
+    NodeNotOverfull(String),
+    /// A Deployment got more pods than its size and surge.
+    WithinSurge(ObjectKey),
+    /// A Deployment's rollout took an available pod that it had to keep.
+    StaysAvailable(ObjectKey),
+    /// An object went from one controller to another.
+    OwnerStays(ObjectKey),
+    /// A controller asked again for what had been done for it already.
+    NotRepeated(ObjectKey),
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct InvariantChecker {
+    broken: Vec<Invariant>,
+    /// What was done in the last run of each key.
+    done: BTreeMap<(&'static str, ObjectKey), Vec<Step>>,
+    /// Whether a rollout that takes too many pods is looked for.
+    pub availability: bool,
+}
+
+impl InvariantChecker {
+    pub fn broken(&self) -> &[Invariant] {
+        &self.broken
+    }
+
+    /// A controller asks for these calls.
+    pub fn asked(
+        &mut self,
+        (controller, key): (&'static str, &ObjectKey),
+        calls: &[Call],
+        world: &Cache,
+    ) {
+        let done = self.done.remove(&(controller, key.clone())).unwrap_or_default();
+        // What was created may be deleted by somebody else, and wanted again.
+        let holds = |step: &Step| match step {
+            Step::Create { resource, object } => {
+                world.object(&object::key_of(resource.clone(), object)).is_some()
+            }
+            Step::Update { .. } | Step::Patch { .. } => false,
+            Step::Delete { .. } | Step::Evict { .. } | Step::Bind { .. } => true,
+        };
+        if calls.iter().any(|call| done.contains(&call.step) && holds(&call.step)) {
+            self.broken.push(Invariant::NotRepeated(key.clone()));
+        }
+    }
+
+    /// These of its calls have been done. Events are left out: they repeat.
+    pub fn done(&mut self, controller: &'static str, key: ObjectKey, steps: Vec<Step>) {
+        let lasting = |step: &Step| match step {
+            Step::Create { resource, .. } => *resource != resources::EVENTS,
+            Step::Update { .. } | Step::Patch { .. } => false,
+            Step::Delete { .. } | Step::Evict { .. } | Step::Bind { .. } => true,
+        };
+        let steps = steps.into_iter().filter(lasting).collect();
+        self.done.insert((controller, key), steps);
+    }
+
+    /// What has to be known before `step` is made, to judge it afterwards.
+    pub fn before(&self, step: &Step, world: &Cache) -> PreviousState {
+        let mut before = PreviousState::default();
+        match step {
+            Step::Bind { pods } => {
+                let bound = |key: &ObjectKey| world.get::<Pod>(key).is_some_and(|pod| pod.bound());
+                let keys = pods.iter().map(|binding| &binding.pod);
+                before.bound = keys.filter(|key| bound(key)).cloned().collect();
+            }
+            Step::Delete { key, .. } if key.resource == resources::PODS && self.availability => {
+                before.available = available(world);
+            }
+            Step::Patch { key, .. } | Step::Update { key, .. } => before.owner = owner(key, world),
+            Step::Create { .. } | Step::Delete { .. } | Step::Evict { .. } => {}
+        }
+        before
+    }
+
+    /// `step` has been made, or refused.
+    pub fn after(&mut self, step: &Step, before: &PreviousState, world: &Cache) {
+        match step {
+            Step::Bind { pods } => {
+                self.broken.extend(before.bound.iter().cloned().map(Invariant::BoundOnce));
+                let nodes: BTreeSet<&String> = pods.iter().map(|binding| &binding.node).collect();
+                nodes.into_iter().for_each(|node| self.node(node, world));
+            }
+            Step::Create { resource, .. } if *resource == resources::PODS => self.surge(world),
+            Step::Delete { .. } if !before.available.is_empty() => {
+                let after = available(world);
+                for (key, (had, least)) in &before.available {
+                    let has = after.get(key).map_or(0, |(has, _)| *has);
+                    if has < *had && has < *least {
+                        self.broken.push(Invariant::StaysAvailable(key.clone()));
+                    }
+                }
+            }
+            Step::Patch { key, .. } | Step::Update { key, .. } => {
+                let after = owner(key, world);
+                if before.owner.is_some() && after.is_some() && before.owner != after {
+                    self.broken.push(Invariant::OwnerStays(key.clone()));
+                }
+            }
+            Step::Create { .. } | Step::Delete { .. } | Step::Evict { .. } => {}
+        }
+    }
+
+    fn node(&mut self, name: &str, world: &Cache) {
+        let Some(node) = world.node(name) else { return };
+        let mut usage = Usage::default();
+        let pods = world.pods_on(name).filter(|pod| !pod.finished());
+        pods.for_each(|pod| usage.take(&pod.spec.needs));
+        let offered = allocatable(node);
+        let over = usage.requests.iter().any(|(what, amount)| amount > offered.get(what));
+        let pods = i64::try_from(usage.pods).unwrap_or(i64::MAX);
+        if over || pods > offered.get("pods") {
+            self.broken.push(Invariant::NodeNotOverfull(name.to_owned()));
+        }
+    }
+
+    fn surge(&mut self, world: &Cache) {
+        for (key, deployment) in world.all::<Deployment>() {
+            let active = pods_of(deployment, world).filter(|pod| pod.active()).count();
+            if i64::try_from(active).unwrap_or(i64::MAX) > bound(deployment, "maxSurge", 1) {
+                self.broken.push(Invariant::WithinSurge((**key).clone()));
+            }
+        }
+    }
+}
+
+/// What was so before a step.
+#[derive(Debug, Default)]
+pub struct PreviousState {
+    bound: Vec<ObjectKey>,
+    owner: Option<String>,
+    available: Available,
+}
+
+/// Of each Deployment: how many pods are available, and how many have to be.
+type Available = BTreeMap<ObjectKey, (i64, i64)>;
+
+fn available(world: &Cache) -> Available {
+    let of = |deployment: &Deployment| {
+        let available = pods_of(deployment, world).filter(|pod| pod.active() && pod.ready());
+        let available = i64::try_from(available.count()).unwrap_or(i64::MAX);
+        (available, bound(deployment, "maxUnavailable", -1))
+    };
+    world.all::<Deployment>().map(|(key, found)| ((**key).clone(), of(found))).collect()
+}
+
+fn owner(key: &ObjectKey, world: &Cache) -> Option<String> {
+    world.object(key)?.metadata.controller().map(|owner| owner.uid.to_string())
+}
+
+/// `spec.replicas` plus or minus an absolute bound of the rolling update; a quarter where none is given.
+fn bound(deployment: &Deployment, field: &str, sign: i64) -> i64 {
+    let value = serde_json::to_value(&deployment.spec.strategy).unwrap_or_default();
+    let bound = value["rollingUpdate"][field].as_i64();
+    let replicas = i64::from(deployment.spec.replicas.unwrap_or(1));
+    let quarter = if sign > 0 { (replicas + 3) / 4 } else { replicas / 4 };
+    replicas + sign * bound.unwrap_or(quarter)
+}
+
+/// The pods of all ReplicaSets of a Deployment.
+fn pods_of<'a>(
+    deployment: &Deployment,
+    world: &'a Cache,
+) -> impl Iterator<Item = &'a Pod> + use<'a> {
+    let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
+    let sets = world.dependents_of::<ReplicaSet>(uid);
+    let sets: Vec<&str> = sets.filter_map(|(_, set)| set.metadata.uid.as_deref()).collect();
+    sets.into_iter().flat_map(|uid| world.dependents_of::<Pod>(uid)).map(|(_, pod)| &**pod)
+}

@@ -1,0 +1,277 @@
+//! The nodes' side of replicated volumes: the decisions as they ship, on a kernel that does at once what it is told.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_controllers::pod::Pod;
+use podium_replicated_volumes::{
+    ClusterView, DiskOperation, Identity, IoHoldOperation, MountRequest, ObservedVolume,
+    OpenVolume, RaidMember, RaidMemberState, Record, StoreCall, Timings, VolumeReconciler,
+};
+use podium_types::kind::resources::{ALLOTMENTS, REPLICATED_VOLUMES};
+use podium_types::kinds::podium::replicated_volume::{
+    REPLICATED_DRIVER, ReplicatedVolume, transition,
+};
+use podium_types::object::list_at;
+use podium_types::{ObjectKey, Step};
+use serde_json::json;
+
+use super::cluster::Cluster;
+use super::objects::node_key;
+
+const TICK: Duration = Duration::from_millis(250);
+
+/// A cluster whose nodes keep copies.
+pub struct ReplicatedCluster {
+    pub cluster: Cluster,
+    /// Whether copies that catch up never get to the end.
+    pub is_slow: bool,
+    /// Nodes whose disks make no file.
+    pub broken: BTreeSet<String>,
+    off: BTreeSet<String>,
+    /// By node and handle.
+    kept: BTreeMap<(String, String), ReplicaState>,
+    /// The Allotments that a copy was copied into.
+    filled: BTreeSet<String>,
+    offers: u32,
+}
+
+struct ReplicaState {
+    keeper: VolumeReconciler,
+    seen: ObservedVolume,
+    wish: MountRequest,
+}
+
+impl ReplicatedCluster {
+    pub fn new(cluster: Cluster) -> Self {
+        let (broken, off, kept, filled) = Default::default();
+        Self { cluster, is_slow: false, broken, off, kept, filled, offers: 0 }
+    }
+
+    /// A machine loses its power, or has it back. Its files stay.
+    pub fn switch(&mut self, node: &str, is_on: bool) {
+        self.cluster.silence(node, !is_on);
+        if is_on {
+            self.off.remove(node);
+            return;
+        }
+        self.off.insert(node.to_owned());
+        let boot = format!("{:?}", self.cluster.now().monotonic);
+        for (_, kept) in self.kept.iter_mut().filter(|((on, _), _)| on == node) {
+            let seen = ObservedVolume { bytes: kept.seen.bytes, ..ObservedVolume::default() };
+            *kept = ReplicaState { seen, ..ReplicaState::new(node, &boot) };
+        }
+    }
+
+    pub fn run(&mut self, seconds: u64) {
+        let end = self.cluster.now().monotonic + Duration::from_secs(seconds);
+        while self.cluster.now().monotonic < end {
+            self.tick();
+        }
+    }
+
+    /// Runs until something holds, which has to be within so many seconds, and says how long that took.
+    #[track_caller]
+    pub fn until(&mut self, limit_seconds: u64, holds: impl Fn(&Self) -> bool) -> Duration {
+        let began = self.cluster.now().monotonic;
+        while !holds(self) {
+            let is_late = (self.cluster.now().monotonic - began).as_secs() >= limit_seconds;
+            assert!(!is_late, "{:#?}", self.cluster.api.list(&REPLICATED_VOLUMES));
+            self.tick();
+        }
+        self.cluster.now().monotonic - began
+    }
+
+    /// The nodes that have any volume mounted.
+    pub fn mounted(&self) -> Vec<&str> {
+        let has = |kept: &ReplicaState| kept.seen.open.as_ref().is_some_and(|open| open.mounted);
+        self.kept.iter().filter(|(_, kept)| has(kept)).map(|((node, _), _)| node.as_str()).collect()
+    }
+
+    /// How many files of copies there are.
+    pub fn files(&self) -> usize {
+        self.kept.values().filter(|kept| kept.seen.bytes.is_some()).count()
+    }
+
+    fn tick(&mut self) {
+        self.cluster.settle_for(TICK);
+        for (key, volume) in self.cluster.api.world().all::<ReplicatedVolume>() {
+            for node in volume.spec.copies.iter().map(|it| &it.node_name) {
+                let place = (node.clone(), key.name.clone());
+                self.kept.entry(place).or_insert_with(|| ReplicaState::new(node, "first"));
+            }
+        }
+        let places: Vec<_> =
+            self.kept.keys().filter(|it| !self.off.contains(&it.0)).cloned().collect();
+        for place in places {
+            let mut kept = self.kept.remove(&place).expect("just seen");
+            self.follow_pods(&place, &mut kept);
+            kept.keeper.hear(self.record(&place));
+            while self.look(&place, &mut kept) {}
+            self.kept.insert(place, kept);
+        }
+        self.keep_allotments();
+    }
+
+    fn record(&self, (node, handle): &(String, String)) -> Option<Record> {
+        let key = ObjectKey::new(REPLICATED_VOLUMES, "", handle);
+        let (object, volume) = self.cluster.api.world().whole::<ReplicatedVolume>(&key)?;
+        let record = Record { revision: object.revision, volume: Arc::clone(volume) };
+        volume.spec.copy_on(node).map(|_| record)
+    }
+
+    /// As the agent does: it says that it uses a volume which it is let open, for as long as it has pods with claims.
+    fn follow_pods(&mut self, (node, handle): &(String, String), kept: &mut ReplicaState) {
+        let name = format!("kubernetes.io/csi/{REPLICATED_DRIVER}^{handle}");
+        let Some(object) = self.cluster.api.get(&node_key(node)) else { return };
+        let is_listed =
+            list_at(&object, &["status", "volumesAttached"]).iter().any(|it| it["name"] == name);
+        let has_claims = |pod: &Arc<Pod>| pod.active() && !pod.spec.claims.is_empty();
+        let is_used = is_listed && self.cluster.api.world().pods_on(node).any(has_claims);
+        let mut in_use = list_at(&object, &["status", "volumesInUse"]).to_vec();
+        if is_used != in_use.contains(&json!(name)) {
+            in_use.retain(|it| *it != name);
+            in_use.extend(is_used.then(|| json!(name)));
+            self.cluster.patch(
+                &node_key(node),
+                Some("status"),
+                json!({"status": {"volumesInUse": in_use}}),
+            );
+        }
+        let wish = if is_used { MountRequest::Mount } else { MountRequest::Unmount };
+        if wish != kept.wish {
+            kept.wish = wish;
+            kept.keeper.wish(Some(wish));
+        }
+    }
+
+    /// Says whether anything was done.
+    fn look(&mut self, place: &(String, String), kept: &mut ReplicaState) -> bool {
+        self.feel_legs(&place.1, &mut kept.seen);
+        let (now, world) = (self.cluster.now(), self.cluster.api.world());
+        let is_away = |node: &str| {
+            world.node(node).is_none_or(|it| !podium_controllers::scheduler::filter::ready(it))
+        };
+        let around = ClusterView { is_cut_off: &|| false, is_away: &is_away };
+        let plan = kept.keeper.plan(&kept.seen, around, now);
+        let is_busy = plan.call.is_some() || plan.work.is_some() || plan.gate.is_some();
+        if let Some(call) = plan.call {
+            self.commit(place, call);
+            kept.keeper.answered(self.record(place), now.monotonic);
+        }
+        if let Some(work) = plan.work {
+            let outcome = self.work(&place.0, work, &mut kept.seen);
+            kept.keeper.worked(outcome, now.monotonic);
+        }
+        if let Some(work) = plan.gate {
+            work_on_gates(work, &mut kept.seen);
+            kept.keeper.gate_worked(true, now.monotonic);
+        }
+        is_busy
+    }
+
+    fn commit(&mut self, (node, handle): &(String, String), call: StoreCall) {
+        let StoreCall::Commit(Record { revision, volume }, status) = call else { return };
+        assert_eq!(transition::check_record(&volume, node, &status), Ok(()));
+        let key = ObjectKey::new(REPLICATED_VOLUMES, "", handle);
+        let Some(mut object) = self.cluster.api.get(&key) else { return };
+        object["metadata"]["resourceVersion"] = json!(revision.to_string());
+        object["status"] = json!(status);
+        // The leader may have been faster.
+        let _ = self.cluster.call(Step::Update { key, subresource: Some("status"), object });
+    }
+
+    /// A gate holds when nobody offers what its leg leads to.
+    fn feel_legs(&self, handle: &str, seen: &mut ObservedVolume) {
+        let legs = seen.open.iter_mut().flat_map(|open| open.legs.values_mut());
+        for leg in legs.filter(|leg| leg.offer.is_some()) {
+            let mut others = self.kept.iter().filter(|((_, of), _)| of == handle);
+            leg.connected = others.any(|(_, other)| other.seen.offer == leg.offer);
+            leg.state = match leg.state {
+                _ if !leg.connected => RaidMemberState::Held,
+                RaidMemberState::Syncing { .. } if self.is_slow => leg.state,
+                _ => RaidMemberState::InSync,
+            };
+        }
+    }
+
+    fn work(
+        &mut self,
+        node: &str,
+        work: DiskOperation,
+        seen: &mut ObservedVolume,
+    ) -> Result<(), String> {
+        let leg = |offer, state| RaidMember { offer, connected: true, state };
+        match (work, &mut seen.open) {
+            (DiskOperation::Make { .. }, _) if self.broken.contains(node) => {
+                return Err("I/O error".to_owned());
+            }
+            (DiskOperation::Make { bytes, .. } | DiskOperation::Enlarge(bytes), _) => {
+                seen.bytes = seen.bytes.max(Some(bytes));
+            }
+            (DiskOperation::Erase, _) => seen.bytes = None,
+            (DiskOperation::Offer, _) => {
+                self.offers += 1;
+                seen.offer = Some(self.offers.to_string());
+            }
+            (DiskOperation::Fence, _) => seen.offer = None,
+            (DiskOperation::CopyOut { name, .. }, _) => drop(self.filled.insert(name)),
+            (DiskOperation::Open { own, width }, open) => {
+                let (bytes, legs) =
+                    (seen.bytes.unwrap_or_default(), [(own, leg(None, RaidMemberState::InSync))]);
+                *open = Some(OpenVolume { width, bytes, mounted: false, legs: legs.into() });
+            }
+            (DiskOperation::Close, open) => *open = None,
+            (DiskOperation::Join { leg: id, offer, .. }, Some(open)) => {
+                let joined =
+                    leg(offer.map(|it| it.name), RaidMemberState::Syncing { left_bytes: 1 });
+                open.legs.insert(id, joined);
+            }
+            (DiskOperation::SetWidth(width), Some(open)) => open.width = width,
+            (DiskOperation::Grow(bytes), Some(open)) => open.bytes = bytes,
+            (DiskOperation::Mount, Some(open)) => open.mounted = true,
+            (DiskOperation::Unmount, Some(open)) => open.mounted = false,
+            (DiskOperation::Freeze | DiskOperation::Thaw | DiskOperation::Seed(_), _)
+            | (_, None) => {}
+        }
+        Ok(())
+    }
+
+    /// Each is there as soon as a copy was copied into it, and goes when it is told to.
+    fn keep_allotments(&mut self) {
+        for (key, it) in self.cluster.api.list(&ALLOTMENTS) {
+            let phase = if it["spec"]["erase"] == true { "Erased" } else { "Ready" };
+            if it["status"]["phase"] != phase
+                && (self.filled.contains(&key.name) || phase == "Erased")
+            {
+                let status = json!({"phase": phase, "bytes": it["spec"]["bytes"]});
+                self.cluster.patch(&key, Some("status"), json!({"status": status}));
+            }
+        }
+    }
+}
+
+fn work_on_gates(work: IoHoldOperation, seen: &mut ObservedVolume) {
+    let Some(open) = &mut seen.open else { return };
+    match work {
+        IoHoldOperation::Heal(id, offer) => {
+            open.legs.entry(id).and_modify(|leg| leg.offer = Some(offer.name));
+        }
+        IoHoldOperation::GiveUp(id) => drop(open.legs.remove(&id)),
+        IoHoldOperation::Abandon => open.legs.clear(),
+        IoHoldOperation::Kill(_) => {}
+    }
+}
+
+impl ReplicaState {
+    fn new(node: &str, boot: &str) -> Self {
+        let own =
+            Identity { node: node.to_owned(), boot: boot.to_owned(), address: node.to_owned() };
+        Self {
+            keeper: VolumeReconciler::new(own, Timings::default()),
+            seen: ObservedVolume::default(),
+            wish: MountRequest::Unmount,
+        }
+    }
+}

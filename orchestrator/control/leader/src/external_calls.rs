@@ -1,0 +1,95 @@
+//! Tells the driver while a run waits for a server of others or an expression, so that those which hang do not take the places of all runs.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use futures::channel::mpsc::UnboundedSender;
+use futures::future::BoxFuture;
+use podium_api::Pipeline;
+use podium_api::expressions::{CelAuthorizer, CelEngine, Evaluation, EvaluationAborted};
+use podium_api::pipeline::ExternalServices;
+use podium_api::webhook_client::{CallError, CallLimits, WebhookClient, WebhookTarget};
+use podium_controllers::driver::{Input, RunId};
+use podium_types::validation::Cause;
+use serde_json::Value;
+
+/// The same pipeline for one run, which says when it begins to wait and when that is over.
+pub(crate) fn telling(pipeline: Pipeline, run: RunId, tell: UnboundedSender<Input>) -> Pipeline {
+    let outside = pipeline.outside().clone();
+    let telling = Arc::new(WaitNotifier { outside, run, calls: AtomicUsize::new(0), tell });
+    pipeline.with_callbacks(telling.clone()).with_expressions(telling)
+}
+
+struct WaitNotifier {
+    outside: ExternalServices,
+    run: RunId,
+    /// Those under way.
+    calls: AtomicUsize,
+    tell: UnboundedSender<Input>,
+}
+
+impl WaitNotifier {
+    fn during<'a, T: Send + 'a>(&'a self, call: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
+        Box::pin(async move {
+            if self.calls.fetch_add(1, Ordering::Relaxed) == 0 {
+                self.say(true);
+            }
+            let answer = call.await;
+            if self.calls.fetch_sub(1, Ordering::Relaxed) == 1 {
+                self.say(false);
+            }
+            answer
+        })
+    }
+
+    fn say(&self, waits: bool) {
+        // Nobody hears it when the term is over.
+        let _ = self.tell.unbounded_send(Input::Waiting { run: self.run, waits });
+    }
+}
+
+impl WebhookClient for WaitNotifier {
+    fn post<'a>(
+        &'a self,
+        callee: &'a WebhookTarget,
+        body: Bytes,
+        patience: CallLimits,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        self.during(self.outside.callbacks.post(callee, body, patience))
+    }
+}
+
+impl CelEngine for WaitNotifier {
+    fn check<'a>(
+        &'a self,
+        expressions: &'a [String],
+        variables: &'a [&'a str],
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
+        self.during(self.outside.expressions.check(expressions, variables))
+    }
+
+    fn evaluate<'a>(
+        &'a self,
+        evaluation: &'a Evaluation,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, EvaluationAborted>> {
+        self.during(self.outside.expressions.evaluate(evaluation))
+    }
+
+    fn evaluate_with<'a>(
+        &'a self,
+        evaluation: &'a Evaluation,
+        access: &'a dyn CelAuthorizer,
+    ) -> BoxFuture<'a, Result<Vec<Result<Value, String>>, EvaluationAborted>> {
+        self.during(self.outside.expressions.evaluate_with(evaluation, access))
+    }
+
+    fn judge<'a>(
+        &'a self,
+        schema: &'a Arc<Value>,
+        object: &'a Value,
+        old: Option<&'a Value>,
+    ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>> {
+        self.during(self.outside.expressions.judge(schema, object, old))
+    }
+}

@@ -1,0 +1,142 @@
+//! What a webhook that hangs costs the controllers: its own pods, and nothing else.
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::channel::{mpsc, oneshot};
+use futures::future::Shared;
+use futures::stream::StreamExt as _;
+use podium_api::webhook_client::{CallError, CallLimits, WebhookClient, WebhookTarget};
+use podium_controllers::controller::Controller as _;
+use podium_controllers::scheduler::Scheduler;
+use podium_controllers::taint_eviction::TaintEviction;
+use podium_types::{GroupResource, Now, Propagation, Step};
+
+use super::*;
+
+/// Says nothing until its time is over.
+struct HangingWebhook {
+    called: mpsc::UnboundedSender<()>,
+    over: Shared<oneshot::Receiver<()>>,
+}
+
+impl WebhookClient for HangingWebhook {
+    fn post<'a>(
+        &'a self,
+        _: &'a WebhookTarget,
+        _: Bytes,
+        patience: CallLimits,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        self.called.unbounded_send(()).expect("somebody counts");
+        Box::pin(self.over.clone().map(move |_| Err(CallError::TooSlow(patience.time))))
+    }
+}
+
+/// No delay is ever over, however slow the machine.
+struct NoTimeoutEnv(Now);
+
+impl Clock for NoTimeoutEnv {
+    fn now(&self) -> Now {
+        self.0
+    }
+}
+
+async fn make(pipeline: &Pipeline, resource: GroupResource, namespace: &str, object: Value) {
+    let target = pipeline.collection(&resource, namespace).expect("served");
+    let (user, options) = (User::admin(), WriteOptions::default());
+    pipeline.create(&user, &target, object.into(), &options).await.expect("created");
+}
+
+/// For all that is done to pods unless their label says no.
+async fn register(pipeline: &Pipeline) {
+    let configuration = json!({"metadata": {"name": "hangs"}, "webhooks": [{
+        "name": "hangs.example.com", "clientConfig": {"url": "https://example.com"},
+        "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        "rules": [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["pods/*"]}],
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}},
+        "objectSelector": {"matchExpressions": [{"key": "asked", "operator": "NotIn", "values": ["false"]}]},
+    }]});
+    make(pipeline, resources::MUTATING_WEBHOOK_CONFIGURATIONS, "", configuration).await;
+}
+
+fn replica_set(name: &str, replicas: usize, is_asked_about: bool) -> Value {
+    let labels = json!({"app": name, "asked": is_asked_about.to_string()});
+    let pod = json!({"containers": [{"name": "c", "image": "i"}]});
+    let template = json!({"metadata": {"labels": labels}, "spec": pod});
+    let spec =
+        json!({"replicas": replicas, "selector": {"matchLabels": labels}, "template": template});
+    json!({"metadata": {"name": name}, "spec": spec})
+}
+
+#[test]
+fn a_webhook_that_hangs_holds_up_its_own_pods_and_no_controller() {
+    // More than the driver has under way at once.
+    const HELD: usize = 70;
+    let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+    let ((called, mut calls), (end, over)) = (mpsc::unbounded(), oneshot::channel());
+    let (clock, ids) = (NoTimeoutEnv(SystemClock::default().now()), SequentialIds::default());
+    let users =
+        Pipeline::new(Arc::clone(&store), Arc::new(clock), Arc::new(ids), Config::default())
+            .with_callbacks(Arc::new(HangingWebhook { called, over: over.shared() }));
+    lead_during(&users, async {
+        put_under(&store, "/registry/core/serviceaccounts/default/", 1).await;
+        let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "1000"}}});
+        make(&users, resources::RESOURCE_QUOTAS, "default", quota).await;
+        register(&users).await;
+        for (number, replicas) in [100].into_iter().chain([1; HELD - 1]).enumerate() {
+            let held = replica_set(&format!("held-{number}"), replicas, true);
+            make(&users, resources::REPLICA_SETS, "default", held).await;
+        }
+        // The large one asks about four of its pods.
+        assert_eq!(calls.by_ref().take(HELD + 3).count().await, HELD + 3);
+
+        make(&users, resources::REPLICA_SETS, "default", replica_set("free", 30, false)).await;
+        put_under(&store, "/registry/core/pods/default/free-", 30).await;
+
+        end.send(()).expect("they wait");
+        let mut events =
+            store.watch("/registry/core/events/default/held-0", Revision::ZERO).expect("all");
+        let event = events.next().await.expect("an event").record.clone().expect("a record");
+        let event: Value = serde_json::from_slice(&event.value).expect("JSON");
+        assert_eq!(event["reason"], "FailedCreate");
+        let message = event["message"].as_str().expect("a message");
+        assert!(message.contains("failed calling webhook \"hangs.example.com\""), "{message}");
+        assert!(calls.next().now_or_never().is_none(), "none is tried again before its delay");
+    });
+}
+
+#[test]
+fn pods_leave_dead_and_full_nodes_whatever_a_webhook_says() {
+    let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+    // It can call nobody.
+    let pipeline = pipeline(&store);
+    block_on(async {
+        podium_api::bootstrap::ensure(&pipeline, &FrozenTimeEnv.servers(), 6443)
+            .await
+            .expect("made");
+        let (spec, mut pods) = (json!({"containers": [{"name": "c", "image": "i"}]}), Vec::new());
+        for name in ["a", "b"] {
+            make(
+                &pipeline,
+                resources::PODS,
+                "default",
+                json!({"metadata": {"name": name}, "spec": spec}),
+            )
+            .await;
+            let (key, state) = (ObjectKey::new(resources::PODS, "default", name), store.local());
+            let pod = serde_json::from_slice(&state.get(&key.storage_key()).expect("there").value);
+            pods.push((key, podium_types::object::uid(&pod.expect("JSON")).to_owned()));
+        }
+        register(&pipeline).await;
+        let [(key, uid), (pod, other)] = pods.try_into().expect("two");
+        let delete =
+            Step::Delete { key, uid, grace_seconds: None, propagation: Propagation::Background };
+        let evict = Step::Evict { pod, uid: other };
+        for (controller, step) in [(TaintEviction.name(), delete), (Scheduler.name(), evict)] {
+            let refused =
+                podium_api::step_executor::make(&pipeline, &User::admin(), step.clone()).await;
+            assert_eq!(refused.map_err(|status| status.code), Err(500));
+            let user = User::system(&format!("controller:{controller}"));
+            podium_api::step_executor::make(&pipeline, &user, step).await.expect("nobody is asked");
+        }
+    });
+}

@@ -1,0 +1,169 @@
+//! The table while it is made, and what objects refer to: Services and certificates.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_gateway::table::{Action, Backend, Certificate, Condition, Rule, Table};
+use podium_types::gateway::{GatewayScope, SECRET_TYPE};
+use podium_types::object::{self, list_at};
+use podium_types::{GroupResource, ObjectKey};
+use serde_json::{Value, json};
+
+use crate::host_ownership::HostClaim;
+use crate::quota::{self, TableQuota};
+use crate::virtual_hosts::{Entry, Listener};
+use crate::{Cluster, ServicePort};
+
+/// Why something is not as its author wants: a reason of Gateway API, and words for people.
+pub(crate) type RouteProblem = (&'static str, String);
+
+/// Which Secrets hold a certificate that can be used, as of which version: a key takes a millisecond to read.
+#[derive(Debug, Default)]
+pub struct CertificateCache(BTreeMap<ObjectKey, (String, Result<(), String>)>);
+
+/// See the module.
+pub(crate) struct TableBuilder<'a> {
+    pub(crate) cluster: &'a dyn Cluster,
+    pub(crate) charter: &'a GatewayScope,
+    pub(crate) table: Table,
+    pub(crate) backends: BTreeMap<String, ServicePort>,
+    pub(crate) listeners: Vec<Listener>,
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) wishes: Vec<HostClaim>,
+    pub(crate) checked: CertificateCache,
+    /// How many regular expressions each namespace has used.
+    pub(crate) expressions: BTreeMap<String, usize>,
+    pub(crate) room: TableQuota,
+    checked_before: CertificateCache,
+    seen: ResolvedRefs,
+}
+
+/// What was referred to. Each is read once: a thousand rules may name one object of a megabyte.
+#[derive(Default)]
+struct ResolvedRefs {
+    certificates: BTreeMap<ObjectKey, Result<usize, String>>,
+    /// Their types and ports.
+    services: BTreeMap<ObjectKey, Option<Value>>,
+}
+
+impl<'a> TableBuilder<'a> {
+    pub(crate) fn new(
+        cluster: &'a dyn Cluster,
+        charter: &'a GatewayScope,
+        checked: CertificateCache,
+    ) -> Self {
+        Self {
+            cluster,
+            charter,
+            table: Table::default(),
+            backends: BTreeMap::new(),
+            listeners: Vec::new(),
+            entries: Vec::new(),
+            wishes: Vec::new(),
+            checked: CertificateCache::default(),
+            expressions: BTreeMap::new(),
+            checked_before: checked,
+            room: TableQuota::default(),
+            seen: ResolvedRefs::default(),
+        }
+    }
+
+    /// All objects of a resource, the oldest first.
+    pub(crate) fn by_age(&self, resource: &GroupResource) -> Vec<Value> {
+        let mut all = self.cluster.list(resource, None);
+        all.sort_by_cached_key(object::creation_timestamp);
+        all
+    }
+
+    /// Gives its place.
+    pub(crate) fn add_action(&mut self, action: Action) -> usize {
+        self.table.actions.push(action);
+        self.table.actions.len() - 1
+    }
+
+    /// Gives its place.
+    pub(crate) fn add_rule(&mut self, conditions: Vec<Condition>, action: usize) -> usize {
+        self.table.rules.push(Rule { conditions, action });
+        self.table.rules.len() - 1
+    }
+
+    /// The port of a Service that has this number or name.
+    pub(crate) fn backend(
+        &mut self,
+        key: &ObjectKey,
+        port: &Value,
+    ) -> Result<Backend, RouteProblem> {
+        let name = format!("{}/{}", key.namespace, key.name);
+        let missing = |what: String| ("BackendNotFound", format!("the Service {name} {what}"));
+        let brief = |it: Value| json!({"type": it["spec"]["type"], "ports": it["spec"]["ports"]});
+        let (cluster, known) = (self.cluster, self.seen.services.entry(key.clone()));
+        let service = known.or_insert_with(|| cluster.get(key).map(brief)).as_ref();
+        let service = service.ok_or_else(|| missing("does not exist".into()))?;
+        if service["type"] == "ExternalName" {
+            return Err(missing("is of the type ExternalName, which has no endpoints".into()));
+        }
+        let field = if port.is_string() { "name" } else { "port" };
+        let is_tcp = |it: &&Value| it["protocol"].as_str().is_none_or(|it| it == "TCP");
+        let mut ports = items(service, "ports").iter().filter(is_tcp);
+        let found = ports.find(|it| it[field] == *port);
+        let found = found.ok_or_else(|| missing(format!("has no port {port} of TCP")))?;
+        let protocol = found["appProtocol"].as_str().unwrap_or_default();
+        let is_http2 = matches!(protocol, "kubernetes.io/h2c" | "h2c" | "grpc");
+        let name = format!("{name}:{}", found["port"]);
+        let port = found["name"].as_str().unwrap_or_default().to_owned();
+        self.backends.insert(name.clone(), ServicePort { service: key.clone(), port });
+        Ok(Backend { name, is_http2 })
+    }
+
+    /// The place of the certificate in a Secret. Says the same of a Secret of another type as of none: workers have neither.
+    pub(crate) fn certificate(&mut self, key: &ObjectKey) -> Result<usize, String> {
+        if let Some(place) = self.seen.certificates.get(key) {
+            return place.clone();
+        }
+        let place = self.add_certificate(key);
+        self.seen.certificates.insert(key.clone(), place.clone());
+        place
+    }
+
+    fn add_certificate(&mut self, key: &ObjectKey) -> Result<usize, String> {
+        let name = format!("{}/{}", key.namespace, key.name);
+        let secret = self.cluster.get(key).filter(|secret| secret["type"] == SECRET_TYPE);
+        let secret =
+            secret.ok_or_else(|| format!("there is no Secret {name} of the type {SECRET_TYPE}"))?;
+        let part = |name: &str| {
+            let text = secret["data"][name].as_str().unwrap_or_default();
+            STANDARD.decode(text).unwrap_or_default()
+        };
+        let certificate = Certificate { chain: part("tls.crt"), key: part("tls.key") };
+        let points = (certificate.chain.len() + certificate.key.len()) / quota::CERTIFICATE_BYTES;
+        self.room.take(&key.namespace, points).map_err(|(_, why)| why)?;
+        let version = object::resource_version(&secret).unwrap_or_default();
+        let known = self.checked_before.0.remove(key).filter(|(of, _)| of == version);
+        let verdict = known.map_or_else(|| certificate.check(), |(_, verdict)| verdict);
+        self.checked.0.insert(key.clone(), (version.to_owned(), verdict.clone()));
+        verdict.map_err(|why| format!("the Secret {name}: {why}"))?;
+        self.table.certificates.push(certificate);
+        Ok(self.table.certificates.len() - 1)
+    }
+}
+
+/// Of words for people, which may quote what has any length, as much as anybody reads.
+pub(crate) fn shortened(why: &str) -> String {
+    why.chars().take(1024).collect()
+}
+
+/// A text in an object; empty if there is none.
+pub(crate) fn text<'a>(of: &'a Value, field: &str) -> &'a str {
+    of[field].as_str().unwrap_or_default()
+}
+
+/// A list in an object; empty if there is none.
+pub(crate) fn items<'a>(of: &'a Value, field: &str) -> &'a [Value] {
+    list_at(of, &[field])
+}
+
+/// `HTTPRoute/shop/web`
+pub(crate) fn route_name(kind: &str, object: &Value) -> String {
+    format!("{kind}/{}/{}", object::namespace(object), object::name(object))
+}

@@ -1,0 +1,165 @@
+//! Ingresses, and whose a host is.
+
+use serde_json::json;
+
+use crate::cluster::key;
+use crate::fixture::Fixture;
+
+const TLS: &str = "tls: [{hosts: [a.org], secretName: tls}]";
+
+fn backend(service: &str) -> String {
+    format!("{{service: {{name: {service}, port: {{name: web}}}}}}")
+}
+
+fn path(kind: &str, path: &str, service: &str) -> String {
+    format!("{{pathType: {kind}, path: '{path}', backend: {}}}", backend(service))
+}
+
+fn with_paths(host: &str, paths: &[String], more: &str) -> String {
+    format!(
+        "{{spec: {{rules: [{{host: '{host}', http: {{paths: [{}]}}}}], {more}}}}}",
+        paths.join(",")
+    )
+}
+
+/// All of a host goes to a Service.
+pub(crate) fn ingress(host: &str, service: &str, more: &str) -> String {
+    with_paths(host, &[path("Prefix", "/", service)], more)
+}
+
+fn annotated(ingress: &str, annotation: &str) -> String {
+    ingress.replacen('{', &format!("{{metadata: {{annotations: {{{annotation}}}}}, "), 1)
+}
+
+fn told(rig: &Fixture) -> Vec<String> {
+    rig.notices.iter().map(|it| format!("{} {}", it.regarding.key.name, it.reason)).collect()
+}
+
+#[tokio::test]
+async fn an_ingress_routes_by_host_and_path() {
+    let mut rig = Fixture::new().await;
+    let paths = [path("Prefix", "/a/", "v1"), path("Exact", "/a", "v2")];
+    rig.apply(
+        "Ingress",
+        "one",
+        &with_paths("a.org", &paths, &format!("defaultBackend: {}", backend("v3"))),
+    );
+    rig.apply("Ingress", "two", &ingress("*.b.org", "v2", ""));
+    let lines = "http://a.org/a -> v2\n http://a.org/a/ -> v1\n http://a.org/a/b -> v1\n http://a.org/ab -> v3
+        http://x.b.org/ -> v2\n http://y.x.b.org/ -> 404\n http://b.org/ -> 404";
+    rig.expect(lines).await;
+    assert_eq!(
+        *rig.status("Ingress", "one"),
+        json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}})
+    );
+    rig.apply("Ingress", "rest", &format!("{{spec: {{defaultBackend: {}}}}}", backend("v1")));
+    rig.expect("http://b.org/ -> v1").await;
+}
+
+#[tokio::test]
+async fn an_ingress_has_tls_as_soon_as_its_secret_is_there() {
+    let mut rig = Fixture::new().await;
+    rig.apply("Ingress", "one", &ingress("a.org", "v1", TLS));
+    assert_eq!(told(&rig), ["one InvalidCertificateRef"]);
+    rig.expect("http://a.org/ -> v1\n https://a.org/ -> nobody").await;
+    rig.secret("tls", "a.org");
+    rig.apply(
+        "Ingress",
+        "one",
+        &annotated(&ingress("a.org", "v1", TLS), "gateway.podium.dev/https-only: 'true'"),
+    );
+    rig.expect("http://a.org/ -> 308\n https://a.org/ -> v1").await;
+    assert!(told(&rig).is_empty());
+}
+
+#[tokio::test]
+async fn an_ingress_of_another_class_is_not_served() {
+    let mut rig = Fixture::new().await;
+    rig.apply("Ingress", "one", &ingress("a.org", "v1", "ingressClassName: nginx"));
+    assert!(rig.proxy.is_unused() && rig.status("Ingress", "one").is_null());
+    rig.apply(
+        "Ingress",
+        "two",
+        &annotated(&ingress("b.org", "v1", ""), "nginx.ingress.kubernetes.io/auth-type: basic"),
+    );
+    assert_eq!(told(&rig), ["two UnsupportedValue"]);
+    rig.expect("http://b.org/ -> 500").await;
+    rig.apply(
+        "IngressClass",
+        "nginx",
+        &annotated(
+            "{spec: {controller: k8s.io/nginx}}",
+            "ingressclass.kubernetes.io/is-default-class: 'true'",
+        ),
+    );
+    assert!(rig.proxy.is_unused(), "the newer default has those without a class");
+}
+
+#[tokio::test]
+async fn no_namespace_takes_a_host_or_a_certificate_from_another() {
+    let mut rig = Fixture::new().await;
+    rig.secret("other/tls", "a.org");
+    rig.apply("Ingress", "other/thief", &ingress("old.org", "web", ""));
+    rig.secret("tls", "a.org");
+    rig.trusted.remove(0);
+    rig.apply("Ingress", "owner", &with_paths("a.org", &[path("Prefix", "/shop", "v1")], TLS));
+    rig.apply("Ingress", "wild", &ingress("*.b.org", "v2", ""));
+    let own = "https://a.org/shop/cart -> v1\n http://a.org/shop/cart -> v1\n http://a.org/ -> 404\n https://a.org/ -> 404\n http://x.b.org/ -> v2";
+    let paths = [path("Exact", "/shop/cart", "web"), path("Prefix", "/", "web")];
+    // It is the older object, but has not had the host for longer.
+    for host in ["a.org", "x.b.org", "*.org", ""] {
+        rig.apply("Ingress", "other/thief", &with_paths(host, &paths, TLS));
+        assert!(told(&rig).contains(&"thief HostnameConflict".to_owned()), "{host}");
+        rig.expect(own).await;
+    }
+    rig.gateway("other/gate", "{name: http, port: 80, protocol: HTTP}");
+    rig.apply("HTTPRoute", "other/thief", "{spec: {parentRefs: [{name: gate}], hostnames: [a.org], rules: [{backendRefs: [{name: web, port: 8080}]}]}}");
+    assert_eq!(rig.told("HTTPRoute", "other/thief"), "Accepted:HostnameConflict");
+    rig.expect(own).await;
+    rig.delete("Ingress", "owner");
+    rig.expect("http://a.org/ -> other/web").await;
+}
+
+#[tokio::test]
+async fn a_host_is_shared_by_who_has_it() {
+    let mut rig = Fixture::new().await;
+    rig.apply(
+        "Ingress",
+        "owner",
+        &annotated(&ingress("a.org", "v1", ""), "gateway.podium.dev/shared-with: 'odd, other'"),
+    );
+    rig.apply(
+        "Ingress",
+        "other/guest",
+        &with_paths("a.org", &[path("Prefix", "/blog", "web")], ""),
+    );
+    rig.expect("http://a.org/ -> v1\n http://a.org/blog -> other/web").await;
+}
+
+#[tokio::test]
+async fn a_host_is_its_owner_s_on_every_port() {
+    let mut rig = Fixture::new().await;
+    rig.secret("tls", "a.org");
+    let tls = "tls: {certificateRefs: [{name: tls}]}";
+    rig.gateway(
+        "gate",
+        &format!("{{name: https, port: 443, protocol: HTTPS, hostname: a.org, {tls}}}"),
+    );
+    rig.rules("{=> v1}");
+    for host in ["", "*.org"] {
+        rig.apply("Ingress", "other/thief", &ingress(host, "web", ""));
+        rig.expect("https://a.org/ -> v1\n http://a.org/ -> 404\n http://b.org/ -> other/web")
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn an_ingress_that_would_fill_the_nodes_is_not_served() {
+    let mut rig = Fixture::new().await;
+    rig.apply("Ingress", "one", &ingress("a.org", "v1", ""));
+    let rules: Vec<_> = (0..3000).map(|it| json!({"host": format!("h{it}.org")})).collect();
+    rig.objects.put(key("Ingress", "other/large"), json!({"spec": {"rules": rules}}));
+    rig.settle();
+    assert_eq!(told(&rig), ["large UnsupportedValue"]);
+    rig.expect("http://a.org/ -> v1").await;
+}

@@ -1,0 +1,234 @@
+//! What the proxy does whatever the routes are: with connections, with what is ambiguous, and with those who would hold it up.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::cluster::key;
+use crate::fixture::{Fixture, who, within};
+use crate::ingresses::ingress;
+
+async fn served(mut rig: Fixture) -> Fixture {
+    rig.secret("tls", "a.org");
+    rig.apply(
+        "Ingress",
+        "web",
+        &ingress("a.org", "v1", "tls: [{hosts: [a.org], secretName: tls}]"),
+    );
+    rig
+}
+
+async fn send(rig: &Fixture, bytes: &str) -> TcpStream {
+    let mut stream = TcpStream::connect((rig.address, 80)).await.expect("connected");
+    stream.write_all(bytes.replace('\n', "\r\n").as_bytes()).await.expect("sent");
+    stream
+}
+
+/// All that is said until the connection ends.
+async fn rest(mut stream: TcpStream) -> String {
+    let mut text = Vec::new();
+    let _ = within(stream.read_to_end(&mut text)).await;
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+#[tokio::test]
+async fn a_new_certificate_and_a_new_table_close_no_connection() {
+    let mut rig = served(Fixture::new().await).await;
+    let mut connections = Vec::new();
+    for is_http2 in [false, true] {
+        connections.push(rig.connect("https://a.org/", is_http2).await.expect("connected"));
+    }
+    for service in ["v2", "v3"] {
+        rig.trusted.clear();
+        rig.secret("tls", "a.org");
+        rig.apply(
+            "Ingress",
+            "web",
+            &ingress("a.org", service, "tls: [{hosts: [a.org], secretName: tls}]"),
+        );
+        rig.expect(&format!("https://a.org/ -> {service}")).await;
+        for connection in &mut connections {
+            assert_eq!(who(connection.ask("https://a.org/", "").await), service);
+        }
+    }
+}
+
+#[tokio::test]
+async fn bodies_cross_between_the_versions_of_http_on_connections_that_are_used_again() {
+    let mut rig = served(Fixture::new().await).await;
+    let body = "0123456789".repeat(100_000);
+    for (protocol, version) in [("http", "HTTP/1.1"), ("kubernetes.io/h2c", "HTTP/2.0")] {
+        rig.apply(
+            "Service",
+            "v1",
+            &format!("{{spec: {{ports: [{{name: web, port: 8080, appProtocol: {protocol}}}]}}}}"),
+        );
+        for is_http2 in [false, true] {
+            let mut connection = rig.connect("https://a.org/", is_http2).await.expect("connected");
+            let text = connection.ask("PUT https://a.org/", &body).await.expect("an answer").text;
+            assert!(
+                text.ends_with(&body)
+                    && text.lines().next().is_some_and(|it| it.ends_with(version))
+            );
+        }
+    }
+    let rig = served(Fixture::new().await).await;
+    assert_eq!(rig.shares("http://a.org/").await, "v1:100");
+    assert_eq!(rig.seen["v1"].borrow().connections, 1);
+}
+
+#[tokio::test]
+async fn backends_are_told_who_asks_and_nothing_of_this_hop() {
+    let rig = served(Fixture::new().await).await;
+    let claims = "x-forwarded-for=10.0.0.1 x_forwarded_for=10.0.0.1 forwarded=for=10.0.0.1 x-forwarded-prefix=10.0.0.1 proxy=10.0.0.1";
+    let hops = "connection=x-secret,x-forwarded-for,host x-secret=10.0.0.1 upgrade=h2c";
+    let answer = rig.ask(&format!("https://a.org/ {claims} {hops}")).await.expect("an answer");
+    let mut lines: Vec<&str> = answer.text.lines().skip(1).filter(|it| !it.is_empty()).collect();
+    lines.sort_unstable();
+    let expected = "host: a.org, x-forwarded-for: 127.0.0.1, x-forwarded-host: a.org, x-forwarded-port: 443, \
+        x-forwarded-proto: https, x-real-ip: 127.0.0.1";
+    assert_eq!(lines.join(", "), expected);
+    assert!(!answer.headers.contains_key("keep-alive"));
+    let mut connection = rig.connect("http://a.org/", true).await.expect("connected");
+    let text =
+        connection.ask("http://a.org/ cookie=a=1 cookie=b=2", "").await.expect("an answer").text;
+    assert!(text.contains("cookie: a=1; b=2\n"), "{text}");
+}
+
+#[tokio::test]
+async fn no_request_is_smuggled_past_the_gateway() {
+    let rig = served(Fixture::new().await).await;
+    for (request, status) in [
+        ("GET / HTTP/1.1\nhost: a.org\nhost: b.org", 400),
+        ("GET / HTTP/1.1", 400),
+        ("GET / HTTP/1.1\nhost: b.org@a.org", 400),
+        ("GET http://b.org/ HTTP/1.1\nhost: a.org", 404),
+        ("GET /a/..%2fb HTTP/1.1\nhost: a.org", 400),
+        ("CONNECT a.org:80 HTTP/1.1\nhost: a.org", 501),
+        ("POST / HTTP/1.1\nhost: a.org\ntransfer-encoding: gzip, chunked", 501),
+        ("POST / HTTP/1.1\nhost: a.org\ncontent-length: 1\ncontent-length: 2", 400),
+    ] {
+        let said = rest(send(&rig, &format!("{request}\nconnection: close\n\n")).await).await;
+        assert!(said.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {said}");
+    }
+    let inner = "GET /inner HTTP/1.1\nhost: a.org\n\n";
+    let framing = "content-length: 4\ntransfer-encoding: chunked\nconnection: close";
+    let request = format!(
+        "GET /a/%2e%2e//b HTTP/1.1\nhost: a.org\n{framing}\n\n{:x}\n{inner}\n0\n\n",
+        inner.len() + 3
+    );
+    rest(send(&rig, &request).await).await;
+    let seen = rig.seen["v1"].borrow();
+    let [only] = &seen.requests[..] else { panic!("{seen:?}") };
+    assert!(
+        only.starts_with("GET /b ")
+            && only.contains("GET /inner")
+            && !only.contains("content-length"),
+        "{only}"
+    );
+}
+
+#[tokio::test]
+async fn a_websocket_carries_bytes_both_ways_whatever_becomes_of_its_route() {
+    let mut rig = served(Fixture::new().await).await;
+    let mut stream =
+        send(&rig, "GET / HTTP/1.1\nhost: a.org\nconnection: Upgrade\nupgrade: WebSocket\n\n")
+            .await;
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(within(stream.read_u8()).await.expect("a head"));
+    }
+    let head = String::from_utf8_lossy(&head);
+    assert!(head.starts_with("HTTP/1.1 101 ") && head.contains("upgrade: websocket"), "{head}");
+    rig.delete("Ingress", "web");
+    for number in 0..3 {
+        stream.write_u64(number).await.expect("sent");
+        assert_eq!(within(stream.read_u64()).await.expect("an echo"), number);
+    }
+    assert_eq!(rig.proxy.connections(), 1);
+}
+
+#[tokio::test]
+async fn an_endpoint_that_refuses_costs_no_request_and_one_that_has_left_gets_none() {
+    let mut rig = served(Fixture::new().await).await;
+    let set = |rig: &mut Fixture, addresses: &[&str]| {
+        let slice = rig.objects.all.get_mut(&key("EndpointSlice", "v1")).expect("a slice");
+        slice["endpoints"] = addresses.iter().map(|it| json!({"addresses": [it]})).collect();
+        rig.settle();
+    };
+    set(&mut rig, &["127.0.0.1", "127.0.0.2", "127.0.0.3"]);
+    let mut connection = rig.connect("http://a.org/", false).await.expect("connected");
+    for _ in 0..6 {
+        assert!(
+            connection
+                .ask("POST http://a.org/", "once")
+                .await
+                .expect("an answer")
+                .text
+                .ends_with("once")
+        );
+    }
+    set(&mut rig, &["127.0.0.2"]);
+    assert_eq!(who(connection.ask("http://a.org/", "").await), "502");
+    assert_eq!(rig.seen["v1"].borrow().requests.len(), 6);
+}
+
+#[tokio::test]
+async fn slow_and_many_clients_keep_nobody_out_of_the_gateway() {
+    let rig =
+        served(Fixture::with(|options| options.second = Duration::from_millis(5)).await).await;
+    assert_eq!(rest(send(&rig, "GET / HTTP/1.1\nhost: a.o").await).await, "");
+    assert_eq!(rest(TcpStream::connect((rig.address, 443)).await.expect("connected")).await, "");
+    let hour = Duration::from_secs(3600);
+    let rig =
+        served(Fixture::with(|options| (options.connections, options.second) = (8, hour)).await)
+            .await;
+    let mut crowd = Vec::new();
+    for _ in 0..20 {
+        crowd.push(send(&rig, "GET").await);
+    }
+    rig.expect("http://a.org/ -> v1").await;
+    assert_eq!(rest(crowd.remove(0)).await, "");
+    assert!(rig.proxy.connections() <= 8);
+}
+
+#[tokio::test]
+async fn requests_are_in_the_log_and_the_metrics_and_so_is_a_port_that_is_taken() {
+    let rig = Fixture::new().await;
+    let squatter = std::net::TcpListener::bind((rig.address, 443)).expect("a port");
+    let rig = served(rig).await;
+    assert!(rig.proxy.troubles().starts_with("port 443: "));
+    assert!(rig.proxy.metrics().contains("podium_gateway_listening{port=\"443\"} 0\n"));
+    drop(squatter);
+    rig.proxy.tend();
+    rig.expect("https://a.org/x?secret -> v1").await;
+    let (log, metrics) = (rig.proxy.log(), rig.proxy.metrics());
+    assert!(
+        log.contains(" 127.0.0.1 \"GET a.org/x\" 200 ")
+            && log.contains(" Ingress/infra/web 127.0.0.1:"),
+        "{log}"
+    );
+    assert!(
+        metrics.contains(
+            "podium_gateway_requests_total{code=\"200\",route=\"Ingress/infra/web\"} 1\n"
+        ),
+        "{metrics}"
+    );
+}
+
+#[tokio::test]
+async fn streams_that_never_end_keep_nobody_out_of_the_gateway() {
+    let rig = served(Fixture::with(|options| options.connections = 8).await).await;
+    let mut crowd = tokio::task::JoinSet::new();
+    for _ in 0..5 {
+        let mut connection = rig.connect("http://a.org/", true).await.expect("connected");
+        crowd.spawn(async move { who(connection.ask("http://a.org/never", "").await) });
+    }
+    assert_eq!(crowd.join_next().await.expect("one").expect("its end"), "nobody");
+    let mut connection = rig.connect("http://a.org/", true).await.expect("connected");
+    assert_eq!(who(connection.ask("http://a.org/", "").await), "v1");
+    let many = format!("http://a.org/{}", " a=b".repeat(300));
+    assert_eq!(who(connection.ask(&many, "").await), "431");
+}

@@ -1,0 +1,101 @@
+//! TLSRoutes, by the names of Gateway API's conformance suite.
+
+use crate::fixture::Fixture;
+
+const KIND: &str = "TLSRoute";
+
+/// The Service `v1` has a certificate for the hosts below `a.org`.
+async fn with(listener: &str, hosts: &str, backend: &str) -> Fixture {
+    let mut rig = Fixture::new().await;
+    rig.service("v1", Some("x.a.org y.a.org")).await;
+    rig.gateway(
+        "gate",
+        &format!("{{name: tls, port: 443, protocol: TLS, tls: {{mode: Passthrough}}, {listener}}}"),
+    );
+    rig.route(
+        KIND,
+        "route",
+        "",
+        &format!("hostnames: [{hosts}], rules: [{{backendRefs: [{{port: 8080, {backend}}}]}}]"),
+    );
+    rig
+}
+
+#[tokio::test]
+async fn tls_route_simple_same_namespace() {
+    let rig = with("", "x.a.org", "name: v1").await;
+    assert_eq!(rig.told(KIND, "route"), "fine");
+    let text = rig.ask("https://x.a.org/").await.expect("an answer").text;
+    assert_eq!(text, "GET / HTTP/1.1\nhost: x.a.org\n\n", "nothing was read, or added");
+    rig.expect("https://y.a.org/ -> nobody").await;
+}
+
+#[tokio::test]
+async fn tls_route_hostname_intersection() {
+    let rig = with("hostname: x.a.org", "'*.a.org'", "name: v1").await;
+    rig.expect("https://x.a.org/ -> v1\n https://y.a.org/ -> nobody").await;
+    let rig = with("hostname: '*.org'", "'*.a.org'", "name: v1").await;
+    rig.expect("https://y.a.org/ -> v1").await;
+}
+
+#[tokio::test]
+async fn tls_route_invalid_backend_ref_nonexistent() {
+    let rig = with("", "x.a.org", "name: none").await;
+    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:BackendNotFound");
+    rig.expect("https://x.a.org/ -> nobody").await;
+}
+
+#[tokio::test]
+async fn tls_route_invalid_backend_ref_unknown_kind() {
+    let rig = with("", "x.a.org", "name: v1, kind: Odd").await;
+    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:InvalidKind");
+    rig.expect("https://x.a.org/ -> nobody").await;
+}
+
+#[tokio::test]
+async fn tls_route_invalid_reference_grant() {
+    let mut rig = with("", "x.a.org", "name: web, namespace: other").await;
+    rig.grant("HTTPRoute", "kind: Service");
+    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:RefNotPermitted");
+}
+
+#[tokio::test]
+async fn tls_route_invalid_no_matching_listener_hostname() {
+    let rig = with("hostname: b.org", "x.a.org", "name: v1").await;
+    assert_eq!(rig.told(KIND, "route"), "Accepted:NoMatchingListenerHostname");
+}
+
+#[tokio::test]
+async fn tls_route_invalid_no_matching_listener() {
+    let mut rig = Fixture::with_gateway().await;
+    rig.route(KIND, "route", "", "hostnames: [x.a.org], rules: [{=> v1}]");
+    assert_eq!(rig.told(KIND, "route"), "Accepted:NotAllowedByListeners");
+}
+
+#[tokio::test]
+async fn tls_route_listener_passthrough_supported_kinds() {
+    let rig = with("", "x.a.org", "name: v1").await;
+    let kinds = &rig.status("Gateway", "gate")["listeners"][0]["supportedKinds"];
+    assert_eq!(*kinds, serde_json::json!([{"group": "gateway.networking.k8s.io", "kind": KIND}]));
+}
+
+#[tokio::test]
+async fn tls_route_listener_terminate_not_supported() {
+    let mut rig = Fixture::new().await;
+    rig.gateway("gate", "{name: tls, port: 443, protocol: TLS, tls: {mode: Terminate}}");
+    assert_eq!(rig.listener(0), "Accepted:UnsupportedValue Programmed:Invalid");
+}
+
+#[tokio::test]
+async fn one_port_ends_tls_for_one_host_and_passes_it_on_for_another() {
+    let mut rig = with("", "x.a.org", "name: v1").await;
+    rig.secret("other/tls", "b.org");
+    rig.apply(
+        "Ingress",
+        "other/web",
+        &crate::ingresses::ingress("b.org", "web", "tls: [{hosts: [b.org], secretName: tls}]"),
+    );
+    rig.expect("https://x.a.org/ -> v1\n https://b.org/ -> other/web").await;
+    let mut connection = rig.connect("https://b.org/", false).await.expect("connected");
+    assert_eq!(crate::fixture::who(connection.ask("https://x.a.org/", "").await), "421");
+}

@@ -1,0 +1,72 @@
+//! Blocks with exceptions as plain ranges. An exception holds for its own block alone: another may have those addresses.
+
+use std::net::IpAddr;
+
+use podium_network_policy::IpBlock;
+
+/// All addresses of the blocks as firsts and lasts, in order; no two ranges touch.
+pub(crate) fn of(blocks: &[&IpBlock]) -> Vec<(IpAddr, IpAddr)> {
+    let mut all: Vec<_> = blocks.iter().copied().flat_map(remains).collect();
+    all.sort_unstable();
+    let mut joined: Vec<(IpAddr, IpAddr)> = Vec::new();
+    for (first, last) in all {
+        match joined.last_mut() {
+            Some((_, end)) if first <= *end || Some(first) == step(*end, 1) => {
+                *end = last.max(*end);
+            }
+            _ => joined.push((first, last)),
+        }
+    }
+    joined
+}
+
+fn remains(block: &IpBlock) -> Vec<(IpAddr, IpAddr)> {
+    let mut except: Vec<_> = block.except.iter().map(|it| (*it.start(), *it.end())).collect();
+    except.sort_unstable();
+    let (mut remains, mut next, end) = (Vec::new(), *block.whole.start(), *block.whole.end());
+    for (first, last) in except.into_iter().filter(|(first, _)| *first <= end) {
+        remains
+            .extend(step(first, -1).filter(|before| next <= *before).map(|before| (next, before)));
+        if last >= end {
+            return remains;
+        }
+        next = step(last, 1).map_or(next, |behind| behind.max(next));
+    }
+    remains.push((next, end));
+    remains
+}
+
+/// The address so far behind, if its family has one there.
+fn step(address: IpAddr, by: i32) -> Option<IpAddr> {
+    Some(match address {
+        IpAddr::V4(it) => IpAddr::V4(it.to_bits().checked_add_signed(by)?.into()),
+        IpAddr::V6(it) => IpAddr::V6(it.to_bits().checked_add_signed(by.into())?.into()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exceptions_are_cut_out_and_what_touches_is_joined() {
+        let ip = |text: &str| text.parse::<IpAddr>().expect(text);
+        let block = |(first, last), except: &[(&str, &str)]| IpBlock {
+            whole: ip(first)..=ip(last),
+            except: except.iter().map(|(first, last)| ip(first)..=ip(last)).collect(),
+        };
+        let holes = [
+            ("0.0.0.0", "9.255.255.255"),
+            ("1.0.0.0", "1.0.0.3"),
+            ("11.0.0.0", "11.0.0.255"),
+            ("128.0.0.0", "255.255.255.255"),
+        ];
+        let blocks = [
+            block(("::", "::ff"), &[]),
+            block(("0.0.0.0", "255.255.255.255"), &holes),
+            block(("11.0.0.0", "11.0.0.127"), &[]),
+        ];
+        let ranges = [("10.0.0.0", "11.0.0.127"), ("11.0.1.0", "127.255.255.255"), ("::", "::ff")];
+        assert_eq!(of(&blocks.each_ref()), ranges.map(|(first, last)| (ip(first), ip(last))));
+    }
+}

@@ -1,0 +1,150 @@
+//! Logs of pods that were deleted: their folders are moved aside, where no log shipper finds them a second time.
+//!
+//! The time of a folder is when that happened. They go after a day, the oldest sooner if there are too many, and all of them before
+//! a pod has to leave for the disk. Everything here blocks.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use super::{LogError, LogOptions};
+use crate::disk_usage::{bytes_of, entries};
+use crate::remove_dir;
+
+/// What went wrong at night is looked at the next day.
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+/// As much as a middling image takes.
+pub(crate) const MOST_BYTES: u64 = 128 << 20;
+/// Each pod counts as this at least, so that there are 2,048 at most: a day of a CronJob that runs every minute fits.
+const LEAST_BYTES: u64 = 64 << 10;
+
+/// Moves a pod's logs to the `shelf`, each with its last two parts, unless they are empty.
+pub(crate) fn keep(logs: &Path, shelf: &Path, now: SystemTime) -> io::Result<()> {
+    let has_words = files_of(logs).any(|file| file.symlink_metadata().is_ok_and(|it| it.len() > 0));
+    let Some(name) = logs.file_name().filter(|_| has_words) else { return Ok(()) };
+    for file in files_of(logs) {
+        if file.extension().is_some_and(|part| part != "log" && part != "1") {
+            fs::remove_file(file)?;
+        }
+    }
+    File::open(logs)?.set_modified(now)?;
+    fs::create_dir_all(shelf)?;
+    fs::rename(logs, shelf.join(name))
+}
+
+/// The log of the last pod of this name. An empty `container` is the only one that has run.
+pub(crate) fn find(
+    shelf: &Path,
+    (namespace, pod): (&str, &str),
+    container: &str,
+    options: &LogOptions,
+) -> Result<Option<PathBuf>, LogError> {
+    // No name has an underscore. What is asked for is compared with names, and never made a path.
+    let prefix = format!("{namespace}_{pod}_");
+    let folders = entries(shelf).filter(|(name, _)| name.starts_with(&prefix));
+    let last = folders.map(|(_, it)| (time_of(&it), it)).max();
+    let since = options.since.map(SystemTime::from);
+    let Some((_, folder)) = last.filter(|(time, _)| Some(*time) >= since) else { return Ok(None) };
+    let all: BTreeMap<String, PathBuf> = entries(&folder).collect();
+    let only = all.values().next().filter(|_| container.is_empty() && all.len() == 1);
+    let Some(folder) = all.get(container).or(only) else {
+        let names: Vec<&str> = all.keys().map(String::as_str).collect();
+        return Err(LogError::WhichContainer(pod.to_owned(), names.join(" ")));
+    };
+    let numbered =
+        |(name, log): (String, PathBuf)| Some((name.strip_suffix(".log")?.parse().ok()?, log));
+    let attempts: BTreeMap<u32, PathBuf> = entries(folder).filter_map(numbered).collect();
+    Ok(attempts.into_values().nth_back(usize::from(options.previous)))
+}
+
+/// Time and size of each folder. They do not change, so each is measured once.
+#[derive(Debug, Default)]
+pub(crate) struct Inventory(BTreeMap<PathBuf, (SystemTime, u64)>);
+
+impl Inventory {
+    /// Removes what is too old, and what does not fit into `room_bytes` beside newer ones.
+    pub(crate) fn sweep(&mut self, shelf: &Path, now: SystemTime, mut room_bytes: u64) {
+        let mut known = std::mem::take(&mut self.0);
+        let measured = |(_, it): (String, PathBuf)| {
+            (known.remove(&it).unwrap_or_else(|| (time_of(&it), bytes_of(&it))), it)
+        };
+        let mut all: Vec<_> = entries(shelf).map(measured).collect();
+        all.sort_by_key(|((time, _), _)| Reverse(*time));
+        for ((time, bytes), folder) in all {
+            // A time ahead is that of a clock that has been set back since.
+            let age = now.duration_since(time).unwrap_or_else(|ahead| ahead.duration());
+            if let Some(left) =
+                room_bytes.checked_sub(bytes.max(LEAST_BYTES)).filter(|_| age < KEPT_FOR)
+            {
+                room_bytes = left;
+                self.0.insert(folder, (time, bytes));
+            } else if let Err(error) = remove_dir::remove(&folder, &[]) {
+                tracing::warn!(%error, "the logs of a deleted pod are yet to be removed");
+            }
+        }
+    }
+}
+
+fn files_of(logs: &Path) -> impl Iterator<Item = PathBuf> {
+    entries(logs).flat_map(|(_, container)| entries(&container)).map(|(_, file)| file)
+}
+
+fn time_of(folder: &Path) -> SystemTime {
+    folder.metadata().and_then(|it| it.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hour(hour: u64) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(hour * 3600)
+    }
+
+    /// Pods that were deleted at hours 1, 2 and so on, each with these logs.
+    fn shelf(root: &Path, pods: &[&str], logs: &[&str]) -> PathBuf {
+        for (at, pod) in (1..).zip(pods) {
+            for log in logs.iter().map(|log| root.join(pod).join(log)) {
+                fs::create_dir_all(log.parent().expect("a folder")).expect("a folder");
+                fs::write(log, "words").expect("a log");
+            }
+            keep(&root.join(pod), &root.join("shelf"), hour(at)).expect("kept");
+        }
+        root.join("shelf")
+    }
+
+    #[test]
+    fn last_pod_of_a_name_is_found_and_no_other() {
+        let root = tempfile::tempdir().expect("a folder");
+        let pods = ["a_p_z", "a_p_y", "b_p_x", "a_p2_w"];
+        let shelf = shelf(root.path(), &pods, &["c/9.log", "c/10.log", "c/10.log.2"]);
+        let mut options = LogOptions::default();
+        let found =
+            |container, options: &LogOptions| find(&shelf, ("a", "p"), container, options).ok();
+        assert_eq!(found("", &options), Some(Some(shelf.join("a_p_y/c/10.log"))));
+        assert!(!shelf.join("a_p_y/c/10.log.2").exists());
+        assert_eq!(found("../b_p_x/c", &options), None);
+        options.previous = true;
+        assert_eq!(found("c", &options), Some(Some(shelf.join("a_p_y/c/9.log"))));
+        options.since = hour(3).try_into().ok();
+        assert_eq!(found("c", &options), Some(None));
+    }
+
+    #[test]
+    fn logs_go_after_a_day_and_the_oldest_when_there_is_no_room() {
+        let root = tempfile::tempdir().expect("a folder");
+        let shelf = shelf(root.path(), &["c", "b", "a"], &["c/0.log"]);
+        let mut inventory = Inventory::default();
+        let mut left = |at, room_bytes| {
+            inventory.sweep(&shelf, hour(at), room_bytes);
+            ["c", "b", "a"].map(|pod| shelf.join(pod).exists())
+        };
+        assert_eq!(left(24, MOST_BYTES), [true, true, true]);
+        assert_eq!(left(25, MOST_BYTES), [false, true, true]);
+        assert_eq!(left(25, LEAST_BYTES), [false, false, true]);
+        assert_eq!(left(25, 0), [false; 3]);
+    }
+}

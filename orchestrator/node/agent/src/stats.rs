@@ -1,0 +1,222 @@
+//! What the node, its pods and their containers use.
+//!
+//! Everything is read when somebody asks. Only the processor time of each group is noted in between, so that there is a rate at once.
+
+mod cgroup;
+pub(crate) mod inventory;
+mod network;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use podium_pod_lifecycle::Instance;
+use podium_types::k8s::api::core::v1::Pod;
+use podium_types::kinds::metrics::summary::{
+    ClaimReference, ContainerStats, Disk, Load, NodeStats, PodReference, PodStats, StatsDetail,
+    Summary, VolumeStats,
+};
+use tokio::task::{JoinError, spawn_blocking};
+
+use crate::disk_usage;
+use crate::host::Host;
+use crate::interface::PodRef;
+use crate::pod::spec;
+use crate::pods::Pods;
+use crate::volume_manager::usage::PodVolumeUsage;
+
+pub(crate) use cgroup::held_bytes;
+
+/// Between two notes. A rate is over at least as long: fifty periods of a limit, so that the one that is cut off is two per cent.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// How much processor time each group had had, and when.
+type CpuSample = BTreeMap<PathBuf, (Instant, u64)>;
+
+/// See the module.
+pub(crate) struct StatsCollector {
+    host: Arc<Host>,
+    pods: Weak<Pods>,
+    /// The last two, the latest first.
+    notes: Mutex<VecDeque<CpuSample>>,
+    /// Files are counted for one who asks at a time.
+    counting: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// A pod, and what runs of it.
+struct RunningPod {
+    name: PodRef,
+    pod: Arc<Pod>,
+    group: PathBuf,
+    instances: Vec<Instance>,
+}
+
+impl StatsCollector {
+    /// Takes notes for as long as there are `pods`.
+    pub(crate) fn start(host: Arc<Host>, pods: Weak<Pods>) -> Arc<Self> {
+        let gauge =
+            Arc::new(Self { host, pods, notes: Mutex::default(), counting: Arc::default() });
+        let noting = Arc::clone(&gauge);
+        tokio::spawn(async move {
+            while noting.pods.strong_count() > 0 {
+                noting.note();
+                tokio::time::sleep(PAUSE).await;
+            }
+        });
+        gauge
+    }
+
+    pub(crate) async fn summary(self: Arc<Self>, depth: StatsDetail) -> Result<Summary, JoinError> {
+        let turn = match depth {
+            StatsDetail::Load => None,
+            StatsDetail::All => Some(Arc::clone(&self.counting).lock_owned().await),
+        };
+        let read = move || {
+            let _turn = turn;
+            let node = self.node();
+            let pods = self.residents().into_iter().filter_map(|it| self.pod(&it, depth, &node.fs));
+            let mut pods: Vec<PodStats> = pods.collect();
+            let volumes =
+                if depth == StatsDetail::All { self.host.claims.usage() } else { Vec::new() };
+            for pod in &mut pods {
+                let own = volumes.iter().filter(|volume| volume.pod.uid == pod.pod_ref.uid);
+                pod.volume = own.map(volume_stats).collect();
+            }
+            Summary { pods, node }
+        };
+        spawn_blocking(read).await
+    }
+
+    /// These files are in memory: reading them waits for nothing.
+    fn note(&self) {
+        let mut groups = vec![self.host.config.cgroup_root.clone()];
+        for resident in self.residents() {
+            groups.extend(resident.instances.iter().map(|it| resident.group.join(it.id())));
+            groups.push(resident.group);
+        }
+        let read =
+            |path: PathBuf| cgroup::cpu_nanos(&path).map(|used| (path, (Instant::now(), used)));
+        let note = groups.into_iter().filter_map(read).collect();
+        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        notes.truncate(1);
+        notes.push_front(note);
+    }
+
+    fn residents(&self) -> Vec<RunningPod> {
+        let Some(pods) = self.pods.upgrade() else { return Vec::new() };
+        let resident = |(name, pod): (PodRef, Arc<Pod>)| {
+            let added = podium_pod_lifecycle::ephemeral_containers(&pod).map(|it| &it.name);
+            let all = spec::containers(&pod).map(|it| &it.name).chain(added);
+            let running = all.filter_map(|it| pods.running_instance(&name, it));
+            let (instances, group) =
+                (running.collect(), self.host.config.pod_cgroup_path(&name.uid));
+            RunningPod { name, pod, group, instances }
+        };
+        pods.residents().into_iter().map(resident).collect()
+    }
+
+    /// `None` of a group that is not there.
+    fn load(&self, path: &Path) -> Option<Load> {
+        let now = Instant::now();
+        let mut load = cgroup::load(path, self.host.now().wall)?;
+        let notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut earlier = notes
+            .iter()
+            .filter_map(|note| note.get(path))
+            .map(|(at, used)| (now.duration_since(*at), *used));
+        if let Some((window, before)) = earlier.find(|(window, _)| *window >= PAUSE) {
+            let used = load.cpu.usage_core_nano_seconds.checked_sub(before);
+            load.cpu.usage_nano_cores =
+                used.map(|used| (used as f64 / window.as_secs_f64()) as u64);
+            load.cpu.window_milliseconds = window.as_millis() as u64;
+        }
+        Some(load)
+    }
+
+    fn node(&self) -> NodeStats {
+        let config = &self.host.config;
+        let fs = disk_usage::observe(&config.state_dir).map(|disk| Disk {
+            used_bytes: disk.bytes.saturating_sub(disk.free_bytes),
+            available_bytes: disk.free_bytes,
+            capacity_bytes: disk.bytes,
+        });
+        NodeStats {
+            node_name: config.node_name.clone(),
+            load: self.load(&config.cgroup_root).unwrap_or_default(),
+            network: network::main("self").unwrap_or_default(),
+            fs: fs.unwrap_or_default(),
+        }
+    }
+
+    fn pod(&self, resident: &RunningPod, depth: StatsDetail, fs: &Disk) -> Option<PodStats> {
+        let container = |instance: &Instance| {
+            Some(ContainerStats {
+                name: instance.container.clone(),
+                start_time: started(&resident.pod, &instance.container).unwrap_or_default(),
+                load: self.load(&resident.group.join(instance.id()))?,
+                ..ContainerStats::default()
+            })
+        };
+        let PodRef { namespace, name, uid } = resident.name.clone();
+        let mut stats = PodStats {
+            pod_ref: PodReference { name, namespace, uid },
+            load: self.load(&resident.group)?,
+            containers: resident.instances.iter().filter_map(container).collect(),
+            ..PodStats::default()
+        };
+        if depth == StatsDetail::All {
+            let process = |it: &Instance| cgroup::any_process(&resident.group.join(it.id()));
+            stats.network = resident
+                .instances
+                .iter()
+                .find_map(|it| network::main(&process(it)?))
+                .unwrap_or_default();
+            self.count_files(&resident.name, fs, &mut stats);
+        }
+        Some(stats)
+    }
+
+    fn count_files(&self, pod: &PodRef, fs: &Disk, stats: &mut PodStats) {
+        let config = &self.host.config;
+        let (usage, part) =
+            (disk_usage::usage_of(config, pod), |used_bytes| Disk { used_bytes, ..*fs });
+        let logs = config.pod_log_dir(&pod.namespace, &pod.name, &pod.uid);
+        for container in &mut stats.containers {
+            let both = usage.containers.get(&container.name).copied().unwrap_or_default();
+            container.logs = part(disk_usage::bytes_of(&logs.join(&container.name)));
+            container.rootfs = part(both.saturating_sub(container.logs.used_bytes));
+        }
+        let all = usage.containers.values().chain(usage.volumes.values());
+        stats.ephemeral_storage = part(all.copied().fold(usage.others, u64::saturating_add));
+    }
+}
+
+fn volume_stats(PodVolumeUsage { pod, volume, claim, usage }: &PodVolumeUsage) -> VolumeStats {
+    let (bytes, inodes) = (usage.bytes, usage.inodes);
+    VolumeStats {
+        name: volume.clone(),
+        pvc_ref: claim
+            .clone()
+            .map(|name| ClaimReference { name, namespace: pod.namespace.clone() }),
+        disk: Disk {
+            used_bytes: bytes.used,
+            available_bytes: bytes.available,
+            capacity_bytes: bytes.total,
+        },
+        inodes: inodes.total,
+        inodes_used: inodes.used,
+        inodes_free: inodes.available,
+    }
+}
+
+fn started(pod: &Pod, container: &str) -> Option<jiff::Timestamp> {
+    let status = pod.status.as_ref()?;
+    let all = [
+        &status.container_statuses,
+        &status.init_container_statuses,
+        &status.ephemeral_container_statuses,
+    ];
+    let own = all.into_iter().flatten().flatten().find(|it| it.name == container)?;
+    Some(own.state.as_ref()?.running.as_ref()?.started_at.as_ref()?.0)
+}

@@ -1,0 +1,252 @@
+//! A driver in a pod: the node service of the Container Storage Interface (specification 1.11, `csi.proto`) over its socket.
+//!
+//! The numbers of fields are that file's. Its controller service is called by the driver's own sidecars, which need only the API.
+
+mod registry;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use podium_types::protobuf::{Fields, Message, WireValue};
+use tokio::net::UnixStream;
+use tokio::runtime::Handle;
+
+use super::driver::{
+    AccessMode, DriverError, NodeVolume, PublishRequest, UsageAmounts, VolumeDriver,
+    VolumeLocation, VolumeUsage,
+};
+use super::storage_api::NodeInfo;
+use crate::grpc;
+
+pub(super) use registry::{Registry, SOCKETS, watch};
+
+/// How long a call may take. Kubelet's limit, which drivers are made for.
+const CALL_LIMIT: Duration = Duration::from_secs(120);
+/// No answer of the node service comes near this.
+const ANSWER_BYTES_MAX: usize = 64 << 10;
+
+/// `NodeServiceCapability.RPC.Type`
+const STAGE_UNSTAGE_VOLUME: u64 = 1;
+const GET_VOLUME_STATS: u64 = 2;
+const EXPAND_VOLUME: u64 = 3;
+const SINGLE_NODE_MULTI_WRITER: u64 = 5;
+const VOLUME_MOUNT_GROUP: u64 = 6;
+
+/// See the module.
+pub(super) struct Plugin {
+    name: String,
+    endpoint: PathBuf,
+    capabilities: BTreeSet<u64>,
+    node: NodeInfo,
+}
+
+impl Plugin {
+    /// Asks a driver what it can do, and what it knows of this node.
+    async fn meet(name: String, endpoint: PathBuf) -> Result<Self, DriverError> {
+        let ask = |method| call(&endpoint, "csi.v1.Node", method, Message::default());
+        let (info, capabilities) = (ask("NodeGetInfo").await?, ask("NodeGetCapabilities").await?);
+        let segments = parts(&info, 3).flat_map(|topology| parts(topology, 1));
+        let node = NodeInfo {
+            id: text(&info, 1),
+            // It is signed, and no driver means a number below 0.
+            volumes_max: Some(number(&info, 2))
+                .filter(|it| i64::try_from(*it).is_ok())
+                .unwrap_or(0),
+            topology: segments.map(|entry| (text(entry, 1), text(entry, 2))).collect(),
+        };
+        let rpcs = parts(&capabilities, 1).flat_map(|capability| parts(capability, 1));
+        let capabilities = rpcs.map(|rpc| number(rpc, 1)).collect();
+        Ok(Self { name, endpoint, capabilities, node })
+    }
+
+    fn can(&self, capability: u64) -> bool {
+        self.capabilities.contains(&capability)
+    }
+
+    /// Blocks.
+    fn ask(&self, method: &str, request: Request) -> Result<Bytes, DriverError> {
+        Handle::current().block_on(call(&self.endpoint, "csi.v1.Node", method, request.0))
+    }
+
+    /// Where the volume is staged; nowhere, if the driver stages none.
+    fn staging<'a>(&self, place: &'a VolumeLocation) -> &'a Path {
+        if self.can(STAGE_UNSTAGE_VOLUME) { &place.staging } else { Path::new("") }
+    }
+
+    /// `VolumeCapability`
+    fn capability(&self, volume: &NodeVolume) -> Message {
+        let mut capability = Message::default();
+        if volume.block {
+            capability.message(1, &Message::default());
+        } else {
+            let group = volume.group.filter(|_| self.applies_group()).map(|it| it.to_string());
+            let mount = Request::default().text(1, &volume.file_system);
+            let mount = volume.mount_options.iter().fold(mount, |mount, it| mount.text(2, it));
+            capability.message(2, &mount.text(3, &group.unwrap_or_default()).0);
+        }
+        let mut access = Message::default();
+        access.number(1, access_mode(volume.access, self.can(SINGLE_NODE_MULTI_WRITER)));
+        capability.message(3, &access);
+        capability
+    }
+}
+
+/// `VolumeCapability.AccessMode.Mode`. Older drivers do not tell one pod from one node.
+fn access_mode(access: AccessMode, counts_pods: bool) -> u64 {
+    match (access, counts_pods) {
+        (AccessMode::OneNode | AccessMode::OnePod, false) => 1,
+        (AccessMode::ManyRead, _) => 3,
+        (AccessMode::ManyWrite, _) => 5,
+        (AccessMode::OnePod, true) => 6,
+        (AccessMode::OneNode, true) => 7,
+    }
+}
+
+impl VolumeDriver for Plugin {
+    fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
+        if !self.can(STAGE_UNSTAGE_VOLUME) {
+            return Ok(());
+        }
+        let request = Request::about(&volume.place)
+            .map(2, &volume.attachment)
+            .path(3, &volume.place.staging)
+            .message(4, &self.capability(volume))
+            .map(5, &volume.secrets)
+            .map(6, &volume.attributes);
+        self.ask("NodeStageVolume", request).map(drop)
+    }
+
+    fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
+        // What the node says of a pod wins over what the pod says of itself.
+        let mut context = volume.attributes.clone();
+        context.extend(to.context.clone());
+        let mut request = Request::about(&volume.place)
+            .map(2, &volume.attachment)
+            .path(3, self.staging(&volume.place))
+            .path(4, &to.target)
+            .message(5, &self.capability(volume))
+            .map(7, &volume.secrets)
+            .map(8, &context);
+        request.0.number(6, to.read_only.into());
+        self.ask("NodePublishVolume", request).map(drop)
+    }
+
+    fn applies_group(&self) -> bool {
+        self.can(VOLUME_MOUNT_GROUP)
+    }
+
+    fn grow(&self, volume: &NodeVolume, target: &Path) -> Result<(), DriverError> {
+        if !self.can(EXPAND_VOLUME) {
+            return Ok(());
+        }
+        let mut range = Message::default();
+        range.number(1, volume.capacity_bytes);
+        let request = Request::about(&volume.place)
+            .path(2, target)
+            .message(3, &range)
+            .path(4, self.staging(&volume.place))
+            .message(5, &self.capability(volume))
+            .map(6, &volume.secrets);
+        self.ask("NodeExpandVolume", request).map(drop)
+    }
+
+    fn usage(
+        &self,
+        place: &VolumeLocation,
+        target: &Path,
+    ) -> Result<Option<VolumeUsage>, DriverError> {
+        if !self.can(GET_VOLUME_STATS) {
+            return Ok(None);
+        }
+        let request = Request::about(place).path(2, target).path(3, self.staging(place));
+        let answer = self.ask("NodeGetVolumeStats", request)?;
+        let in_unit = |unit| {
+            let usage = parts(&answer, 1).find(|usage| number(usage, 4) == unit)?;
+            let [available, total, used] = [1, 2, 3].map(|field| number(usage, field));
+            Some(UsageAmounts { total, used, available })
+        };
+        Ok(in_unit(1).map(|bytes| VolumeUsage { bytes, inodes: in_unit(2).unwrap_or_default() }))
+    }
+
+    fn unpublish(&self, place: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
+        self.ask("NodeUnpublishVolume", Request::about(place).path(2, target)).map(drop)
+    }
+
+    fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
+        if !self.can(STAGE_UNSTAGE_VOLUME) {
+            return Ok(());
+        }
+        self.ask("NodeUnstageVolume", Request::about(place).path(2, &place.staging)).map(drop)
+    }
+}
+
+/// A message that is being written. What is empty is left out.
+#[derive(Default)]
+struct Request(Message);
+
+impl Request {
+    /// Every call about a volume names it first.
+    fn about(place: &VolumeLocation) -> Self {
+        Self::default().text(1, &place.handle)
+    }
+
+    fn text(self, field: u32, text: &str) -> Self {
+        self.path(field, Path::new(text))
+    }
+
+    fn path(mut self, field: u32, path: &Path) -> Self {
+        if !path.as_os_str().is_empty() {
+            self.0.bytes(field, path.as_os_str().as_bytes());
+        }
+        self
+    }
+
+    fn message(mut self, field: u32, message: &Message) -> Self {
+        self.0.message(field, message);
+        self
+    }
+
+    fn map(self, field: u32, map: &BTreeMap<String, String>) -> Self {
+        map.iter().fold(self, |request, (key, value)| {
+            request.message(field, &Self::default().text(1, key).text(2, value).0)
+        })
+    }
+}
+
+/// The texts or messages in a field of a message.
+fn parts(message: &[u8], field: u32) -> impl Iterator<Item = &[u8]> {
+    Fields::of(message).flatten().filter_map(move |found| match found {
+        (number, WireValue::Bytes(bytes)) if number == field => Some(bytes),
+        _ => None,
+    })
+}
+
+fn text(message: &[u8], field: u32) -> String {
+    String::from_utf8_lossy(parts(message, field).last().unwrap_or_default()).into_owned()
+}
+
+fn number(message: &[u8], field: u32) -> u64 {
+    Fields::of(message).flatten().fold(0, |before, found| match found {
+        (number, WireValue::Number(value)) if number == field => value,
+        _ => before,
+    })
+}
+
+async fn call(
+    socket: &Path,
+    service: &str,
+    method: &str,
+    request: Message,
+) -> Result<Bytes, DriverError> {
+    let asked = async {
+        let stream = UnixStream::connect(socket).await.map_err(DriverError::of("reach", socket))?;
+        let url = format!("http://localhost/{service}/{method}");
+        let answer = grpc::call(stream, &url, request, ANSWER_BYTES_MAX).await;
+        answer.map_err(|error| DriverError(format!("{method}: {error}")))
+    };
+    let late = |_| Err(DriverError(format!("{method}: no answer in {CALL_LIMIT:?}")));
+    tokio::time::timeout(CALL_LIMIT, asked).await.unwrap_or_else(late)
+}

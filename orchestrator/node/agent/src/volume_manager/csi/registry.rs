@@ -1,0 +1,182 @@
+//! Which drivers there are: each puts a socket into a folder, and is there as long as that is (kubelet's `pluginregistration/v1`).
+//!
+//! ```text
+//!   a socket appears ──▶ GetInfo ──▶ NodeGetInfo, NodeGetCapabilities ──▶ Node, CSINode ──▶ NotifyRegistrationStatus
+//!   it goes ──▶ Node, CSINode
+//! ```
+//!
+//! Nothing is kept of it: after a restart of this program every socket is new.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use podium_types::protobuf::Message;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::unix::pipe::Receiver;
+use tokio::task::JoinHandle;
+
+use super::{Plugin, Request, call, parts, text};
+use crate::disk_usage;
+use crate::volume_manager::VolumeManager;
+use crate::volume_manager::driver::DriverError;
+use crate::volume_manager::storage_api::{self, StorageError};
+
+/// The folder, in kubelet's.
+pub(crate) const SOCKETS: &str = "plugins_registry";
+
+const SERVICE: &str = "pluginregistration.Registration";
+
+/// When a registration is tried again: soon, as a socket is there before anybody listens; then seldom, as it may be one that an
+/// earlier boot has left.
+const AGAIN_FIRST: Duration = Duration::from_millis(100);
+const AGAIN_LONGEST: Duration = Duration::from_secs(60);
+
+/// A socket, told from an earlier one of its name by its inode and the time at which it was made.
+type Socket = (PathBuf, u64, i64, i64);
+
+/// The drivers that have registered.
+#[derive(Default)]
+pub(crate) struct Registry {
+    /// The newest last. A driver that is being replaced has two for a while.
+    plugins: Mutex<Vec<(Socket, Arc<Plugin>)>>,
+    /// One tells the API at a time, so that the last says what is so.
+    telling: tokio::sync::Mutex<()>,
+}
+
+impl Registry {
+    pub(in crate::volume_manager) fn find(&self, name: &str) -> Option<Arc<Plugin>> {
+        self.plugins().iter().rfind(|(_, it)| it.name == name).map(|(_, it)| Arc::clone(it))
+    }
+
+    /// Returns the name of the driver that had this socket.
+    fn remove(&self, socket: &Socket) -> Option<String> {
+        let mut plugins = self.plugins();
+        let index = plugins.iter().position(|(known, _)| known == socket)?;
+        Some(plugins.remove(index).1.name.clone())
+    }
+
+    fn plugins(&self) -> MutexGuard<'_, Vec<(Socket, Arc<Plugin>)>> {
+        // No holder of the lock can leave it half changed.
+        self.plugins.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Follows the folder from now on.
+pub(crate) fn watch(claims: &Arc<VolumeManager>) -> io::Result<()> {
+    let changes = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+    let kinds = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE;
+    inotify::add_watch(&changes, claims.root.join(SOCKETS), kinds)?;
+    // It is no pipe, but is read like one.
+    tokio::spawn(follow(Arc::clone(claims), Receiver::from_owned_fd_unchecked(changes)?));
+    Ok(())
+}
+
+async fn follow(claims: Arc<VolumeManager>, mut changes: Receiver) {
+    let mut known: BTreeMap<Socket, JoinHandle<()>> = BTreeMap::new();
+    loop {
+        let there = sockets(&claims.root.join(SOCKETS));
+        let gone: Vec<_> = known.extract_if(.., |socket, _| !there.contains(socket)).collect();
+        for (socket, task) in gone {
+            task.abort();
+            let _aborted = task.await;
+            if let Some(name) = claims.plugins.remove(&socket) {
+                tracing::info!(driver = name, "a CSI driver has gone");
+                let claims = Arc::clone(&claims);
+                tokio::spawn(async move { tell(&claims, &name).await });
+            }
+        }
+        for socket in there {
+            let start = |it: &Socket| tokio::spawn(register(Arc::clone(&claims), it.clone()));
+            known.entry(socket).or_insert_with_key(start);
+        }
+        // What has changed is found by looking. The buffer takes any one event.
+        if let Err(error) = changes.read(&mut [0; 512]).await {
+            tracing::error!(%error, "no more CSI drivers can register");
+            return;
+        }
+    }
+}
+
+fn sockets(folder: &Path) -> Vec<Socket> {
+    let socket = |(name, path): (String, PathBuf)| {
+        let found = path.symlink_metadata().ok().filter(|it| it.file_type().is_socket())?;
+        (!name.starts_with('.')).then(|| (path, found.ino(), found.mtime(), found.mtime_nsec()))
+    };
+    disk_usage::entries(folder).filter_map(socket).collect()
+}
+
+async fn register(claims: Arc<VolumeManager>, socket: Socket) {
+    let mut wait = AGAIN_FIRST;
+    while let Err(error) = attempt(&claims, &socket).await {
+        tracing::debug!(socket = %socket.0.display(), %error, "no CSI driver has registered");
+        tokio::time::sleep(wait).await;
+        wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
+    }
+}
+
+async fn attempt(claims: &VolumeManager, socket: &Socket) -> Result<(), DriverError> {
+    let path = &socket.0;
+    let info = call(path, SERVICE, "GetInfo", Message::default()).await?;
+    let admitted = admit(claims, socket, &info).await;
+    let mut status = Request::default();
+    match &admitted {
+        Ok(()) => status.0.number(1, 1),
+        Err(error) => {
+            tracing::warn!(socket = %path.display(), %error, "a CSI driver cannot register");
+            status = status.text(2, &error.0);
+        }
+    }
+    call(path, SERVICE, "NotifyRegistrationStatus", status.0).await?;
+    admitted
+}
+
+/// Takes the driver that has said this of itself (`PluginInfo`).
+async fn admit(claims: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(), DriverError> {
+    let [kind, name, endpoint] = [1, 2, 3].map(|field| text(info, field));
+    let is_first =
+        |version: &[u8]| version.strip_prefix(b"v").unwrap_or(version).starts_with(b"1.");
+    if kind != "CSIPlugin" {
+        return Err(DriverError(format!("plugins of the type {kind:.64} are not supported")));
+    }
+    if !parts(info, 4).any(is_first) {
+        return Err(DriverError("only version 1 of CSI is supported".to_owned()));
+    }
+    if claims.built_in(&name).is_some() {
+        return Err(DriverError(format!("the driver {name} is part of the node")));
+    }
+    let endpoint = match endpoint.trim_start_matches("unix://") {
+        "" => socket.0.clone(),
+        path => PathBuf::from(path),
+    };
+    let plugin = Plugin::meet(name.clone(), endpoint).await?;
+    claims.plugins.remove(socket);
+    claims.plugins.plugins().push((socket.clone(), Arc::new(plugin)));
+    claims.notice(&storage_api::driver_key(&name));
+    if let Err(error) = tell(claims, &name).await {
+        claims.plugins.remove(socket);
+        return Err(DriverError(error.to_string()));
+    }
+    tracing::info!(driver = name, "a CSI driver has registered");
+    Ok(())
+}
+
+/// Tells the API whether the node has this driver, as soon as it listens.
+async fn tell(claims: &VolumeManager, name: &str) -> Result<(), StorageError> {
+    let _alone = claims.plugins.telling.lock().await;
+    let mut wait = AGAIN_FIRST;
+    loop {
+        let plugin = claims.plugins.find(name);
+        let info = plugin.as_ref().map(|plugin| &plugin.node);
+        match storage_api::set_driver(&*claims.env.storage, &claims.node, name, info).await {
+            Err(StorageError::Conflict | StorageError::Unavailable(_)) => {}
+            told => return told,
+        }
+        tokio::time::sleep(wait).await;
+        wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
+    }
+}

@@ -1,0 +1,242 @@
+//! The task of one volume: carries out the steps that its [`VolumeState`] gives, one after the other, until nothing is left of it.
+
+mod maintenance;
+mod mount;
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+
+use podium_types::ObjectKey;
+use serde_json::Value;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+use super::driver::{DriverError, VolumeDriver};
+use super::record::{MountProgress, Record, VolumeId};
+use super::state::{BlockReason, NextAction, Outcome, Step, VolumeState};
+use super::storage_api::{self, StorageError};
+use super::{Entry, VolumeManager};
+
+/// See the module.
+pub(super) struct VolumeReconciler {
+    claims: Arc<VolumeManager>,
+    id: VolumeId,
+    /// The record as this task has last written it.
+    written: Option<Record>,
+}
+
+impl From<DriverError> for BlockReason {
+    fn from(error: DriverError) -> Self {
+        Self::Failed(error.0)
+    }
+}
+
+impl From<StorageError> for BlockReason {
+    fn from(error: StorageError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl VolumeReconciler {
+    pub(super) fn new(claims: Arc<VolumeManager>, id: VolumeId) -> Self {
+        Self { claims, id, written: None }
+    }
+
+    pub(super) async fn run(mut self, wake: Arc<Notify>) {
+        loop {
+            let step = match self.standing(|it| it.next(Instant::now())) {
+                NextAction::Do(step) => step,
+                NextAction::Rest(Some(until)) => {
+                    let _due = tokio::time::timeout_at(until, wake.notified()).await;
+                    continue;
+                }
+                NextAction::Rest(None) => {
+                    wake.notified().await;
+                    continue;
+                }
+            };
+            let outcome = self.carry_out(&step).await;
+            if let Err(obstacle) = &outcome {
+                tracing::info!(volume = self.id.handle, ?step, ?obstacle, "a volume has to wait");
+            }
+            if step == Step::Close && outcome.is_ok() && self.retire() {
+                return;
+            }
+            self.standing(|it| it.finish(step, outcome, Instant::now()));
+            self.claims.progress.send_modify(|_| {});
+        }
+    }
+
+    async fn carry_out(&mut self, step: &Step) -> Outcome {
+        let asker = |uid| self.standing(|it| it.wanted.get(uid).cloned());
+        match step {
+            Step::Unpublish(uid) => self.unpublish(uid).await.map(|()| None),
+            Step::Close => self.close().await.map(|()| None),
+            Step::Publish(uid) => match asker(uid) {
+                Some(asker) => self.publish(&asker).await.map(|()| None),
+                None => Ok(None),
+            },
+            Step::Tend(uid) => match asker(uid) {
+                Some(asker) => self.tend(&asker).await,
+                None => Ok(None),
+            },
+        }
+    }
+
+    async fn unpublish(&mut self, uid: &str) -> Result<(), BlockReason> {
+        let record = self.record();
+        let Some(target) = record.users.get(uid).map(|user| user.target.clone()) else {
+            return Ok(());
+        };
+        let (driver, root) = (self.driver()?, self.claims.root.clone());
+        self.note_done(|done| done.published.retain(|it| it != uid)).await?;
+        self.apart(move || {
+            driver.unpublish(&record.place(), &target)?;
+            clear(&target, &root)
+        })
+        .await?;
+        self.note(|record| drop(record.users.remove(uid))).await
+    }
+
+    async fn close(&mut self) -> Result<(), BlockReason> {
+        let record = self.record();
+        if record.staged {
+            let (driver, place, root) = (self.driver()?, record.place(), self.claims.root.clone());
+            self.note_done(|done| done.staged = false).await?;
+            self.apart(move || {
+                driver.unstage(&place)?;
+                clear(&place.staging, &root)
+            })
+            .await?;
+            self.standing(|it| it.record.staged = false);
+        }
+        if let Some(name) = &record.listed_as {
+            storage_api::set_in_use(&*self.claims.env.storage, &self.claims.node, name, false)
+                .await?;
+        }
+        self.written = None;
+        let records = self.claims.records.clone();
+        self.apart(move || records.delete(&record.id)).await
+    }
+
+    /// Forgets the volume, unless a pod has come while it was closed.
+    fn retire(&self) -> bool {
+        let mut table = self.claims.table();
+        let is_deserted = table.volumes.get(&self.id).is_none_or(|it| it.standing.is_deserted());
+        if is_deserted {
+            table.volumes.remove(&self.id);
+        }
+        is_deserted
+    }
+
+    fn driver(&self) -> Result<Arc<dyn VolumeDriver>, BlockReason> {
+        let name = &self.id.driver;
+        let why = || format!("driver name {name} not found in the list of registered CSI drivers");
+        Ok(self.claims.driver(name).ok_or_else(why)?)
+    }
+
+    /// An object of the node's view. When it changes, the volume is looked at again.
+    fn get(&self, key: &ObjectKey) -> Option<Value> {
+        self.follow(key);
+        self.claims.env.storage.view(key)
+    }
+
+    /// To be called before the object is read, so that no change falls between the two.
+    fn follow(&self, key: &ObjectKey) {
+        self.entry(|entry| entry.looked_at.insert(key.clone()));
+    }
+
+    /// Changes the record, and returns when it is on disk.
+    async fn note(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), BlockReason> {
+        self.standing(|it| change(&mut it.record));
+        let record = self.record();
+        if self.written.as_ref() != Some(&record) {
+            let (records, copy) = (self.claims.records.clone(), record.clone());
+            self.written = None;
+            self.apart(move || records.write(copy)).await?;
+            self.written = Some(record);
+        }
+        Ok(())
+    }
+
+    /// Changes what is done. No pod starts on it before a restart of this program would know.
+    async fn note_done(&self, change: impl FnOnce(&mut MountProgress)) -> Result<(), BlockReason> {
+        let mut done = self.standing(|it| it.done.clone());
+        change(&mut done);
+        let (records, id, copy) = (self.claims.records.clone(), self.id.clone(), done.clone());
+        self.apart(move || records.write_done(&id, &copy)).await?;
+        self.standing(|it| it.done = done);
+        Ok(())
+    }
+
+    /// Does what may block for ever on a thread that nobody else needs.
+    async fn apart(
+        &self,
+        work: impl FnOnce() -> Result<(), DriverError> + Send + 'static,
+    ) -> Result<(), BlockReason> {
+        let (tell, told) = oneshot::channel();
+        self.claims.on_thread(move || drop(tell.send(work())))?;
+        Ok(told.await.map_err(|_| "the driver has crashed".to_owned())??)
+    }
+
+    fn record(&self) -> Record {
+        self.standing(|it| it.record.clone())
+    }
+
+    fn standing<T>(&self, use_it: impl FnOnce(&mut VolumeState) -> T) -> T {
+        self.entry(|entry| use_it(&mut entry.standing))
+    }
+
+    fn entry<T>(&self, use_it: impl FnOnce(&mut Entry) -> T) -> T {
+        use_it(self.claims.table().volumes.get_mut(&self.id).expect("only its keeper removes it"))
+    }
+}
+
+impl VolumeManager {
+    /// Starts a thread for a call of a driver. Nobody joins it.
+    pub(super) fn on_thread(
+        &self,
+        work: impl FnOnce() + Send + 'static,
+    ) -> Result<(), DriverError> {
+        let runtime = self.runtime.clone();
+        let started = std::thread::Builder::new().name("volume".to_owned()).spawn(move || {
+            let _context = runtime.enter();
+            // A panic drops the sender of the result, which the caller sees as a failed call.
+            let _logged = podium_types::panic_containment::contain("volume-driver", work);
+        });
+        started.map(drop).map_err(|error| DriverError(format!("cannot start a thread: {error}")))
+    }
+}
+
+/// Removes a staging or target path and the directories created for it. A remaining mount or remaining data is an error.
+fn clear(place: &Path, root: &Path) -> Result<(), DriverError> {
+    match remove_if_empty(place) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+            return Err(DriverError(format!(
+                "cannot remove {}: it holds data that was written to the node and not to the volume; \
+                 move or delete the data, and check the driver's mountPropagation",
+                place.display()
+            )));
+        }
+        removed => removed.map_err(DriverError::of("remove", place))?,
+    }
+    let plugins = root.join("plugins");
+    // Of what is not a pod's only the nearest: those above are shared with volumes that are being made.
+    let levels = if place.starts_with(plugins) { 1 } else { 4 };
+    for folder in place.ancestors().skip(1).take(levels) {
+        let _holds_more = fs::remove_dir(folder);
+    }
+    Ok(())
+}
+
+/// Never recursive, as in the kubelet: if a driver's mount did not propagate, the pod has written to the bare path.
+fn remove_if_empty(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path)? {
+        found if found.is_dir() => fs::remove_dir(path),
+        found if found.is_file() && found.len() > 0 => Err(ErrorKind::DirectoryNotEmpty.into()),
+        _ => fs::remove_file(path),
+    }
+}

@@ -1,0 +1,85 @@
+//! What is done for a volume while a pod has it: it grows, and is published again for drivers that want that.
+
+use std::time::Duration;
+
+use podium_pod_lifecycle::LifecycleEvent;
+use podium_types::kind::resources;
+use podium_types::node_scope::pvcs::EXPAND_SECRET;
+use podium_types::{Severity, object};
+
+use super::VolumeReconciler;
+use crate::volume_manager::record::PodMount;
+use crate::volume_manager::source::{PodContext, Source};
+use crate::volume_manager::state::{BlockReason, Outcome};
+use crate::volume_manager::storage_api;
+
+/// Between two publications for a driver with `requiresRepublish`: as often as kubelet looks at a pod, and a tenth of the
+/// shortest life of a token.
+const REPUBLISH: Duration = Duration::from_secs(60);
+
+impl VolumeReconciler {
+    pub(super) async fn tend(&self, asker: &PodContext) -> Outcome {
+        let (record, source) = (self.record(), self.source(asker)?);
+        let Some(user) = record.users.get(&asker.pod.uid) else { return Ok(None) };
+        let (api, node) = (&*self.claims.env.storage, &self.claims.node);
+        if let Some(name) = &record.listed_as {
+            // A Node that was deleted and made anew has forgotten it.
+            let seen = self.get(&storage_api::node_key(node));
+            if seen.is_some_and(|node| !storage_api::is_in_use(&node, name)) {
+                storage_api::set_in_use(api, node, name, true).await?;
+            }
+        }
+        let grown = self.grow(&source, asker, user).await;
+        let rules = self.rules();
+        if rules["spec"]["requiresRepublish"] != true {
+            return grown.map(|()| None);
+        }
+        let mut volume = source.describe(&record, asker);
+        volume.attachment = self.attachment(&source, &rules).await?;
+        let shown = self.show(&source, volume, asker, user).await;
+        if let Err(obstacle) = &shown {
+            self.warn(asker, "FailedMount", "MountVolume.SetUp", obstacle);
+        }
+        grown.and(shown).map(|()| Some(REPUBLISH))
+    }
+
+    async fn grow(
+        &self,
+        source: &Source,
+        asker: &PodContext,
+        user: &PodMount,
+    ) -> Result<(), BlockReason> {
+        let is_due = |claim: &_| storage_api::is_to_grow(claim, &source.volume, self.is_built_in());
+        let Some(seen) = source.claim.as_ref().filter(|claim| is_due(claim)) else { return Ok(()) };
+        // What is written afterwards is refused if the claim has changed since, so that a later wish is not taken for fulfilled.
+        let api = &*self.claims.env.storage;
+        let claim = api.read(&object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, seen)).await?;
+        let Some(claim) = claim.filter(is_due) else { return Ok(()) };
+        let now = api.read(&object::key_of(resources::PERSISTENT_VOLUMES, &source.volume)).await?;
+        if now.is_none_or(|now| now["spec"]["capacity"] != source.volume["spec"]["capacity"]) {
+            // The node's view is behind, and will tell when it has caught up.
+            return Ok(());
+        }
+        let mut volume = source.describe(&self.record(), asker);
+        volume.secrets = self.secrets(source, EXPAND_SECRET)?;
+        let (driver, target) = (self.driver()?, user.target.clone());
+        let grown = self.apart(move || driver.grow(&volume, &target)).await;
+        let operation = "MountVolume.NodeExpandVolume";
+        grown.inspect_err(|it| self.warn(asker, "VolumeResizeFailed", operation, it))?;
+        storage_api::grown(api, claim, &source.volume).await?;
+        let message = format!("{operation} succeeded for volume \"{}\"", self.record().name);
+        self.tell(asker, Severity::Normal, "FileSystemResizeSuccessful", message);
+        Ok(())
+    }
+
+    fn warn(&self, asker: &PodContext, reason: &str, operation: &str, obstacle: &BlockReason) {
+        let message = obstacle.clone().during(operation, &self.record().name).into_message();
+        self.tell(asker, Severity::Warning, reason, message);
+    }
+
+    fn tell(&self, asker: &PodContext, severity: Severity, reason: &str, message: String) {
+        let occurrence =
+            LifecycleEvent { severity, reason: reason.to_owned(), message, field_path: None };
+        self.claims.env.events.record(&asker.pod, &occurrence);
+    }
+}

@@ -1,0 +1,236 @@
+//! The way of a volume to a pod: may the node open it, stage, publish.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use podium_types::node_scope::pvcs::{self, PUBLISH_SECRET, STAGE_SECRET};
+use podium_types::object::{self, at, list_at, str_at};
+use podium_types::time::print_time;
+use podium_types::{restore_hold, storage};
+use serde_json::{Map, Value, json};
+
+use super::VolumeReconciler;
+use crate::interface::PodTokenRequest;
+use crate::volume_manager::driver::{AccessMode, DriverError, NodeVolume, PublishRequest};
+use crate::volume_manager::record::PodMount;
+use crate::volume_manager::source::{self, PodContext, Source};
+use crate::volume_manager::state::BlockReason;
+use crate::volume_manager::{fs_group, storage_api};
+
+/// What the keys begin with by which a driver is told of a pod.
+const CONTEXT: &str = "csi.storage.k8s.io";
+
+/// How long a token for a driver counts if its CSIDriver does not say. The API's own default.
+const TOKEN_SECONDS: i64 = 3600;
+
+impl VolumeReconciler {
+    pub(super) async fn publish(&mut self, asker: &PodContext) -> Result<(), BlockReason> {
+        let (source, rules) = (self.source(asker)?, self.rules());
+        self.check(&source, &rules, asker)?;
+        let driver = self.driver()?;
+        self.note(|_| {}).await?;
+        let mut volume = source.describe(&self.record(), asker);
+        volume.attachment = self.attachment(&source, &rules).await?;
+        self.stage(&source, volume.clone()).await?;
+        let (user, uid) = (source.user(asker, &self.claims.root), &asker.pod.uid);
+        // From here on the pod's end waits for what follows.
+        let is_wanted = self.standing(|it| {
+            let is_wanted = it.wanted.contains_key(uid);
+            it.record.users.extend(is_wanted.then(|| (uid.clone(), user.clone())));
+            is_wanted
+        });
+        if !is_wanted {
+            return Ok(());
+        }
+        self.note(|_| {}).await?;
+        self.show(&source, volume, asker, &user).await?;
+        let gives = !user.read_only && source.takes_group(&rules) && !driver.applies_group();
+        if let Some(group) = asker.group.filter(|_| gives) {
+            let trusts_root = asker.trusts_root;
+            self.apart(move || fs_group::give(&user.target, group, trusts_root)).await?;
+        }
+        self.note_done(|done| done.published.extend([uid.clone()])).await?;
+        self.claims.nudge(uid);
+        Ok(())
+    }
+
+    /// What stands behind the pod's volume now.
+    pub(super) fn source(&self, asker: &PodContext) -> Result<Source, BlockReason> {
+        let volume = asker.volumes.first().unwrap_or(&Value::Null);
+        let source = source::find(&asker.pod, volume, &|key| self.get(key))?;
+        if source.id != self.id {
+            return Err("its claim has been replaced by one with another volume".to_owned().into());
+        }
+        Ok(source)
+    }
+
+    /// The driver's CSIDriver; null if it has none.
+    pub(super) fn rules(&self) -> Value {
+        self.get(&storage_api::driver_key(&self.id.driver)).unwrap_or_default()
+    }
+
+    pub(super) fn is_built_in(&self) -> bool {
+        self.claims.built_in(&self.id.driver).is_some()
+    }
+
+    /// The scheduler has looked already, but a pod may name its node.
+    fn check(&self, source: &Source, rules: &Value, asker: &PodContext) -> Result<(), String> {
+        let (record, driver) = (self.record(), &self.id.driver);
+        if source.is_inline() && self.is_built_in() {
+            return Err(format!("volumes of {driver} are had by claims alone"));
+        }
+        if restore_hold::is_held(&source.volume) {
+            return Err(format!("the volume {}", restore_hold::EXPLANATION));
+        }
+        source.check_served(rules)?;
+        let node = self.get(&storage_api::node_key(&self.claims.node)).unwrap_or_default();
+        if !source.is_within_reach(&node) {
+            return Err("this node does not match the volume's nodeAffinity".to_owned());
+        }
+        if storage::is_block(&source.volume) != record.block {
+            return Err("it is open on this node in another volumeMode".to_owned());
+        }
+        if source.access() == AccessMode::OnePod
+            && record.users.keys().any(|it| *it != asker.pod.uid)
+        {
+            return Err("it is ReadWriteOncePod, and another pod has it".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Lists the volume as in use and sees whether the node may open it. Returns what attaching it has yielded.
+    pub(super) async fn attachment(
+        &self,
+        source: &Source,
+        rules: &Value,
+    ) -> Result<BTreeMap<String, String>, BlockReason> {
+        let Some(name) = self.record().listed_as else { return Ok(BTreeMap::new()) };
+        let (api, node) = (&*self.claims.env.storage, &self.claims.node);
+        self.follow(&storage_api::node_key(node));
+        let may_open = storage_api::is_attached(
+            &storage_api::set_in_use(api, node, &name, true).await?,
+            &name,
+        );
+        let is_attached_first = !self.is_built_in() && storage::needs_attachment(Some(rules));
+        let Some(key) = pvcs::attachment_of(&source.volume, node).filter(|_| is_attached_first)
+        else {
+            return may_open.then(BTreeMap::new).ok_or_else(|| unattached(&Value::Null));
+        };
+        self.follow(&key);
+        let attachment = api.read(&key).await?.unwrap_or_default();
+        let stays = object::deletion_timestamp(&attachment).is_none();
+        if may_open && stays && attachment["status"]["attached"] == true {
+            return Ok(source::texts(at(&attachment, &["status", "attachmentMetadata"])));
+        }
+        Err(unattached(&attachment))
+    }
+
+    async fn stage(&mut self, source: &Source, mut volume: NodeVolume) -> Result<(), BlockReason> {
+        if self.standing(|it| it.done.staged || it.record.staging.is_none()) {
+            return Ok(());
+        }
+        volume.secrets = self.secrets(source, STAGE_SECRET)?;
+        self.note(|record| record.staged = true).await?;
+        let driver = self.driver()?;
+        self.apart(move || {
+            make(&volume.place.staging)?;
+            driver.stage(&volume)
+        })
+        .await?;
+        self.note_done(|done| done.staged = true).await
+    }
+
+    /// Has the driver publish the volume, for the first time or again.
+    pub(super) async fn show(
+        &self,
+        source: &Source,
+        mut volume: NodeVolume,
+        asker: &PodContext,
+        user: &PodMount,
+    ) -> Result<(), BlockReason> {
+        let rules = self.rules();
+        volume.secrets = self.secrets(source, PUBLISH_SECRET)?;
+        let mut context = BTreeMap::new();
+        if rules["spec"]["podInfoOnMount"] == true {
+            context = pod_info(asker, source.is_inline());
+        }
+        if let Some(tokens) = self.tokens(&rules, asker).await? {
+            let is_secret = rules["spec"]["serviceAccountTokenInSecrets"] == true;
+            let place = if is_secret { &mut volume.secrets } else { &mut context };
+            place.insert(format!("{CONTEXT}/serviceAccount.tokens"), tokens);
+        }
+        let to = PublishRequest { target: user.target.clone(), read_only: user.read_only, context };
+        let driver = self.driver()?;
+        self.apart(move || {
+            to.target.parent().map_or(Ok(()), make)?;
+            driver.publish(&volume, &to)
+        })
+        .await
+    }
+
+    /// What the Secret holds that the volume names in this field; nothing if it names none.
+    pub(super) fn secrets(
+        &self,
+        source: &Source,
+        field: &str,
+    ) -> Result<BTreeMap<String, String>, String> {
+        let Some(key) = pvcs::secret_of(&source.volume, field) else {
+            return Ok(BTreeMap::new());
+        };
+        self.follow(&key);
+        let secret = self.claims.env.objects.secret(&key.namespace, &key.name);
+        let missing = || format!("{field}: secret \"{}/{}\" not found", key.namespace, key.name);
+        let secret = secret.ok_or_else(missing)?;
+        let entries = secret.data.iter().flatten();
+        Ok(entries.map(|(key, it)| (key.clone(), String::from_utf8_lossy(&it.0).into())).collect())
+    }
+
+    /// The pod's tokens that the driver asks for: JSON, by audience.
+    async fn tokens(&self, rules: &Value, asker: &PodContext) -> Result<Option<String>, String> {
+        let mut tokens = Map::new();
+        for request in list_at(rules, &["spec", "tokenRequests"]) {
+            let wish = PodTokenRequest {
+                account: asker.account.clone(),
+                audience: str_at(request, &["audience"]).unwrap_or_default().to_owned(),
+                seconds: request["expirationSeconds"].as_i64().unwrap_or(TOKEN_SECONDS),
+            };
+            let token = self.claims.env.tokens.fetch(&asker.pod, &wish).await;
+            let token = token.map_err(|error| format!("no token for the driver: {error}"))?;
+            let until = jiff::Timestamp::now().checked_add(token.life).unwrap_or_default();
+            let token = json!({"token": token.text, "expirationTimestamp": print_time(until)});
+            tokens.insert(wish.audience, token);
+        }
+        Ok((!tokens.is_empty()).then(|| Value::Object(tokens).to_string()))
+    }
+}
+
+/// Why a volume with this VolumeAttachment, or with none, may not be opened.
+fn unattached(attachment: &Value) -> BlockReason {
+    if let Some(error) = str_at(attachment, &["status", "attachError", "message"]) {
+        return BlockReason::AttachFailed(error.to_owned());
+    }
+    BlockReason::Unattached(match object::name(attachment) {
+        "" => "it has not been given to this node; another may still have it".to_owned(),
+        name => format!("its driver has not attached it yet (VolumeAttachment {name})"),
+    })
+}
+
+fn pod_info(asker: &PodContext, is_inline: bool) -> BTreeMap<String, String> {
+    let facts = [
+        ("pod.name", asker.pod.name.as_str()),
+        ("pod.namespace", &asker.pod.namespace),
+        ("pod.uid", &asker.pod.uid),
+        ("serviceAccount.name", &asker.account),
+        ("ephemeral", if is_inline { "true" } else { "false" }),
+    ];
+    facts.map(|(key, value)| (format!("{CONTEXT}/{key}"), value.to_owned())).into()
+}
+
+fn make(folder: &Path) -> Result<(), DriverError> {
+    match fs::create_dir_all(folder) {
+        // What a driver that died has left mounted cannot be looked at. The driver sees to it.
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
+        made => made.map_err(DriverError::of("make", folder)),
+    }
+}

@@ -1,0 +1,107 @@
+//! Pods that are debugged and resized, and what is kept of them when they are deleted.
+
+use std::fs;
+use std::sync::Arc;
+
+use futures::TryStreamExt as _;
+use podium_agent::{Agent, Change, ExecOptions, LogOptions};
+use podium_types::kinds::metrics::summary::StatsDetail;
+use serde_json::{Value, json};
+
+use super::fixture::{FakeState, Machine};
+
+/// Containers `c0`, `c1`… with so many thousandths of a core, and as many MiB.
+fn sized(sizes: &[u64]) -> Value {
+    let container = |(index, size): (usize, &u64)| {
+        let amounts = json!({"cpu": format!("{size}m"), "memory": format!("{size}Mi")});
+        let resources = json!({"requests": amounts, "limits": amounts});
+        json!({"name": format!("c{index}"), "image": "i:1", "resources": resources})
+    };
+    json!({"containers": sizes.iter().enumerate().map(container).collect::<Value>()})
+}
+
+async fn running(machine: &Machine, sizes: &[u64]) -> Agent {
+    let agent = machine.agent().await;
+    agent.take(Change::Pod(machine.create("u", sized(sizes)))).await;
+    machine.wait_running("u", &format!("c{}", sizes.len() - 1), 0).await;
+    agent
+}
+
+async fn change(machine: &Machine, agent: &Agent, spec: Value) {
+    let pod = machine.known(|known| {
+        let pod = known.pods.get_mut("u").expect("the pod");
+        pod.spec = serde_json::from_value(spec).expect("a spec");
+        pod.clone()
+    });
+    agent.take(Change::Pod(Arc::new(pod))).await;
+}
+
+#[tokio::test]
+async fn ephemeral_container_joins_the_instance_of_its_target_that_runs() {
+    let machine = Machine::new();
+    let agent = running(&machine, &[50]).await;
+    machine.shims.exit(&machine.shim_dir("u"), "c0.0", 1);
+    machine.wait_running("u", "c0", 1).await;
+    let mut spec = sized(&[50]);
+    spec["ephemeralContainers"] =
+        json!([{"name": "d", "image": "tools:1", "targetContainerName": "c0", "stdin": true}]);
+    change(&machine, &agent, spec).await;
+    let state = |known: &FakeState| {
+        json!(known.status("u"))["ephemeralContainerStatuses"][0]["state"].clone()
+    };
+    machine.wait("its start", |known| state(known)["running"].is_object()).await;
+    let config = machine.shims.config(&machine.shim_dir("u"), "d.0");
+    assert_eq!((config.pid_namespace_of.as_deref(), config.stdio.stdin), (Some("c0.1"), true));
+    let session = agent.exec("ns", "u", "d", vec!["true".to_owned()], ExecOptions::default()).await;
+    assert_eq!(session.expect("a session").exit.await.expect("an end").code, 0);
+
+    for group in ["", "c0.1", "d.0"].map(|it| machine.path("cgroup/podium/pods/u").join(it)) {
+        fs::create_dir_all(&group).expect("a group");
+        fs::write(group.join("cpu.stat"), "usage_usec 7\n").expect("a file");
+    }
+    let usage = agent.usage(StatsDetail::Load).await.expect("a summary");
+    let measured: Vec<&str> = usage.pods[0].containers.iter().map(|it| &*it.name).collect();
+    assert_eq!(measured, ["c0", "d"]);
+}
+
+#[tokio::test]
+async fn resize_reaches_the_groups_of_all_containers_and_of_the_pod() {
+    let machine = Machine::new();
+    let agent = running(&machine, &[50, 50, 50]).await;
+    let groups =
+        ["c0.0", "c1.0", "c2.0", ""].map(|it| machine.path("cgroup/podium/pods/u").join(it));
+    groups.iter().for_each(|group| fs::create_dir_all(group).expect("a group"));
+    for sizes in [[70, 70, 40], [80, 30, 30]] {
+        change(&machine, &agent, sized(&sizes)).await;
+        let wanted = &sized(&sizes)["containers"][0]["resources"];
+        machine
+            .wait("the size", |known| json!(known.container("u", "c0"))["resources"] == *wanted)
+            .await;
+        for (group, size) in groups.iter().zip(sizes.into_iter().chain([sizes.iter().sum()])) {
+            let has =
+                ["cpu.max", "memory.max"].map(|it| fs::read_to_string(group.join(it)).expect(it));
+            assert_eq!(has, [format!("{size}00 100000"), (size << 20).to_string()]);
+        }
+    }
+    change(&machine, &agent, sized(&[9_000_000, 30, 30])).await;
+    machine.shims.exit(&machine.shim_dir("u"), "c0.0", 1);
+    machine.wait_running("u", "c0", 1).await;
+    let config = machine.shims.config(&machine.shim_dir("u"), "c0.1");
+    assert_eq!(config.resources.memory_max_bytes, Some(80 << 20), "more than was granted");
+}
+
+#[tokio::test]
+async fn log_outlives_its_pod() {
+    let machine = Machine::new();
+    let agent = running(&machine, &[50]).await;
+    let logs = machine.path("logs/ns_u_u/c0");
+    fs::create_dir_all(&logs).expect("a folder");
+    fs::write(logs.join("0.log"), "2026-11-21T10:00:00.000000000Z stdout F bye\n").expect("a log");
+    agent.take(Change::PodRemoved { namespace: "ns".to_owned(), name: "u".to_owned() }).await;
+    machine.wait("the end", |_| !logs.exists()).await;
+    for (namespace, words) in [("ns", "bye\n"), ("other", "")] {
+        let log = agent.deleted_logs(namespace, "u", "", LogOptions::default()).await;
+        let parts: Vec<_> = log.expect("a log").try_collect().await.expect("its parts");
+        assert_eq!(parts.concat(), words.as_bytes());
+    }
+}

@@ -1,0 +1,353 @@
+//! Volumes of claims, with a driver that is part of the node and notes what it is asked.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use podium_agent::{
+    Agent, Change, DriverError, NodeVolume, PublishRequest, VolumeDriver, VolumeLocation,
+};
+use podium_types::kind::resources;
+use podium_types::restore_hold;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use super::fixture::{FakeState, Machine};
+use super::mounts::{in_own_mounts, mounts_below};
+use super::pods::killable;
+use super::storage::Storage;
+
+const DRIVER: &str = "disks";
+
+/// Makes folders for volumes. A call is its name and the volume's handle.
+#[derive(Default)]
+struct Disks {
+    storage: Storage,
+    calls: Mutex<Vec<String>>,
+    /// Calls that do not return while they are here.
+    hanging: (Mutex<BTreeSet<String>>, Condvar),
+}
+
+impl Disks {
+    fn note(&self, what: &str, place: &VolumeLocation) -> Result<(), DriverError> {
+        let is_in_use = self.storage.in_use().contains(&place.handle);
+        let call = format!("{what} {}{}", place.handle, if is_in_use { "" } else { " unlisted" });
+        self.calls.lock().expect("a lock").push(call.clone());
+        let (hanging, changed) = &self.hanging;
+        drop(changed.wait_while(hanging.lock().expect("a lock"), |it| it.contains(&call)));
+        Ok(())
+    }
+
+    fn hang(&self, calls: &[&str]) {
+        *self.hanging.0.lock().expect("a lock") = calls.iter().map(|it| (*it).to_owned()).collect();
+        self.hanging.1.notify_all();
+    }
+
+    fn calls(&self) -> Vec<String> {
+        self.calls.lock().expect("a lock").clone()
+    }
+}
+
+impl VolumeDriver for Disks {
+    fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
+        self.note("stage", &volume.place)
+    }
+
+    fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
+        fs::create_dir_all(&to.target).expect("a folder");
+        self.note("publish", &volume.place)
+    }
+
+    fn grow(&self, volume: &NodeVolume, _: &Path) -> Result<(), DriverError> {
+        self.note(&format!("grow to {}", volume.capacity_bytes >> 30), &volume.place)
+    }
+
+    fn unpublish(&self, place: &VolumeLocation, _: &Path) -> Result<(), DriverError> {
+        self.note("unpublish", place)
+    }
+
+    fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
+        self.note("unstage", place)
+    }
+}
+
+/// A node that may open the volumes `x` and `y`, which have claims of those names and this spec.
+fn node(mut spec: Value) -> (Machine, Arc<Disks>) {
+    let machine = Machine::new();
+    let disks = Arc::new(Disks { storage: machine.storage.clone(), ..Disks::default() });
+    machine.known(|known| known.drivers.insert(DRIVER.to_owned(), disks.clone()));
+    for name in ["x", "y"] {
+        spec["csi"] = json!({"driver": DRIVER, "volumeHandle": name, "fsType": "ext4"});
+        machine.storage.bind(name, spec.clone());
+    }
+    machine.storage.give(DRIVER, &["x", "y"]);
+    (machine, disks)
+}
+
+/// An agent that can be killed, and hears of storage.
+pub(crate) fn start(machine: &Machine) -> (Runtime, Agent) {
+    let (runtime, agent) = killable(machine, None);
+    runtime.block_on(async { machine.storage.tell(&agent) });
+    (runtime, agent)
+}
+
+/// A pod's spec, whose container `c` has the volume `v` of a claim.
+pub(crate) fn claiming(claim: &str) -> Value {
+    let mounts = json!([{"name": "v", "mountPath": "/data"}]);
+    json!({"containers": [{"name": "c", "image": "redis:1", "volumeMounts": mounts}],
+        "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]})
+}
+
+pub(crate) async fn run(machine: &Machine, agent: &Agent, uid: &str, spec: Value) {
+    agent.take(Change::Pod(machine.create(uid, spec))).await;
+    machine.wait_running(uid, "c", 0).await;
+}
+
+pub(crate) async fn delete(machine: &Machine, agent: &Agent, uid: &str) {
+    agent.take(Change::Pod(machine.delete(uid))).await;
+    machine.wait("the deletion", |known| known.deleted.contains(uid)).await;
+}
+
+/// Whether a pod's status says so of its container.
+pub(crate) fn says(known: &FakeState, uid: &str, words: &str) -> bool {
+    let waiting = known.container(uid, "c").and_then(|it| it.state?.waiting?.message);
+    waiting.is_some_and(|message| message.contains(words))
+}
+
+fn is_empty(folder: &Path) -> bool {
+    fs::read_dir(folder).expect("a folder").next().is_none()
+}
+
+#[test]
+fn a_volume_is_staged_once_for_all_pods_and_only_while_it_is_listed_and_given() {
+    let (machine, disks) = node(json!({}));
+    machine.storage.give(DRIVER, &[]);
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        let mut spec = claiming("x");
+        spec["securityContext"] = json!({"fsGroup": 77});
+        agent.take(Change::Pod(machine.create("a", spec))).await;
+        machine.wait("the listing", |_| machine.storage.in_use() == ["x"]).await;
+        let why = "has not been given to this node";
+        machine.wait("the reason", |known| says(known, "a", why)).await;
+        let is_told = |it: &String| it.starts_with("FailedAttachVolume") && it.contains(why);
+        assert!(machine.known(|known| known.events.iter().any(is_told)));
+        assert_eq!(disks.calls(), [""; 0]);
+        machine.storage.give(DRIVER, &["x"]);
+        machine.wait_running("a", "c", 0).await;
+        let mut spec = claiming("x");
+        spec["volumes"][0]["persistentVolumeClaim"]["readOnly"] = json!(true);
+        run(&machine, &agent, "b", spec).await;
+        let mount = |uid| machine.shims.config(&machine.shim_dir(uid), "c.0").mounts.remove(0);
+        assert!(!mount("a").read_only && mount("b").read_only);
+        assert!(mount("a").source.ends_with("kubelet/pods/a/volumes/kubernetes.io~csi/x/mount"));
+        assert_eq!(fs::metadata(mount("a").source).expect("a folder").gid(), 77);
+        for uid in ["a", "b"] {
+            delete(&machine, &agent, uid).await;
+        }
+        machine.wait("the end", |_| is_empty(&machine.path("claims"))).await;
+    });
+    let calls = ["stage x", "publish x", "publish x", "unpublish x", "unpublish x", "unstage x"];
+    assert_eq!(disks.calls(), calls);
+    assert!(machine.storage.in_use().is_empty() && is_empty(&machine.path("kubelet/pods")));
+    runtime.shutdown_background();
+}
+
+#[test]
+fn a_pod_waits_for_its_claim_and_for_who_has_a_volume_for_one_pod() {
+    let (machine, _) = node(json!({"accessModes": ["ReadWriteOncePod"]}));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        agent.take(Change::Pod(machine.create("a", claiming("late")))).await;
+        machine.wait("the reason", |it| says(it, "a", "claim \"late\" not found")).await;
+        machine
+            .storage
+            .bind("late", machine.storage.get(resources::PERSISTENT_VOLUMES, "x")["spec"].take());
+        machine.wait_running("a", "c", 0).await;
+        agent.take(Change::Pod(machine.create("b", claiming("late")))).await;
+        machine.wait("the reason", |it| says(it, "b", "ReadWriteOncePod")).await;
+        delete(&machine, &agent, "a").await;
+        machine.wait_running("b", "c", 0).await;
+    });
+    runtime.shutdown_background();
+}
+
+#[test]
+fn a_driver_that_hangs_holds_up_no_other_pod_no_removal_and_no_shutdown() {
+    let (machine, disks) = node(json!({}));
+    disks.hang(&["stage x"]);
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        for uid in ["a", "b"] {
+            agent.take(Change::Pod(machine.create(uid, claiming("x")))).await;
+        }
+        machine.wait("the call", |_| disks.calls() == ["stage x"]).await;
+        run(&machine, &agent, "other", claiming("y")).await;
+        for uid in ["other", "a"] {
+            delete(&machine, &agent, uid).await;
+        }
+        let stopped = tokio::time::timeout(Duration::from_secs(5), agent.shutdown(Duration::ZERO));
+        assert_eq!(stopped.await, Ok(0));
+        machine.wait("the other's end", |_| machine.storage.in_use() == ["x"]).await;
+    });
+    // This waits for all threads of the runtime.
+    drop(runtime);
+    disks.hang(&[]);
+}
+
+#[test]
+fn a_killed_agent_asks_nobody_for_what_is_done_and_a_new_boot_does_it_again() {
+    let (machine, disks) = node(json!({}));
+    let (first, agent) = start(&machine);
+    first.block_on(run(&machine, &agent, "a", claiming("x")));
+    first.shutdown_background();
+
+    machine.storage.set_down(true);
+    let (second, _agent) = start(&machine);
+    machine.shims.kill(&machine.shim_dir("a"));
+    second.block_on(machine.wait_running("a", "c", 1));
+    assert_eq!(disks.calls(), ["stage x", "publish x"]);
+    second.shutdown_background();
+
+    machine.storage.set_down(false);
+    machine.shims.kill(&machine.shim_dir("a"));
+    for folder in ["run", "open-claims"] {
+        fs::remove_dir_all(machine.path(folder)).expect("the boot's end");
+    }
+    let (third, _agent) = start(&machine);
+    third.block_on(machine.wait_running("a", "c", 2));
+    assert_eq!(disks.calls(), ["stage x", "publish x", "stage x", "publish x"]);
+    third.shutdown_background();
+}
+
+#[test]
+fn an_agent_that_is_killed_in_any_call_undoes_all_from_its_record() {
+    for (call, undone) in [
+        ("stage x", &["unstage x"][..]),
+        ("publish x", &["unpublish x", "unstage x"]),
+        ("unpublish x", &["unpublish x", "unstage x"]),
+        ("unstage x", &["unstage x"]),
+    ] {
+        let (machine, disks) = node(json!({}));
+        disks.hang(&[call]);
+        let (first, agent) = start(&machine);
+        first.block_on(async {
+            agent.take(Change::Pod(machine.create("a", claiming("x")))).await;
+            if call.starts_with("un") {
+                machine.wait_running("a", "c", 0).await;
+                agent.take(Change::Pod(machine.delete("a"))).await;
+            }
+            machine.wait(call, |_| disks.calls().iter().any(|it| it == call)).await;
+        });
+        first.shutdown_timeout(Duration::from_secs(30));
+        disks.hang(&[]);
+        let before = disks.calls().len();
+        machine.known(|known| known.pods.clear());
+        let (second, _agent) = start(&machine);
+        second.block_on(machine.wait("the end", |_| is_empty(&machine.path("claims"))));
+        assert_eq!(disks.calls()[before..], *undone, "{call}");
+        assert!(machine.storage.in_use().is_empty(), "{call}");
+        second.shutdown_background();
+    }
+}
+
+#[test]
+fn a_block_volume_is_a_device_in_its_container_and_grows_while_that_runs() {
+    let (machine, disks) = node(json!({"volumeMode": "Block"}));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        agent.take(Change::Pod(machine.create("wrong", claiming("y")))).await;
+        machine.wait("the refusal", |it| says(it, "wrong", "has volumeMode Block")).await;
+        let mut spec = claiming("x");
+        let devices = json!([{"name": "v", "devicePath": "/dev/data"}]);
+        spec["containers"] = json!([{"name": "c", "image": "redis:1", "volumeDevices": devices}]);
+        run(&machine, &agent, "a", spec).await;
+        let device = machine.shims.config(&machine.shim_dir("a"), "c.0").devices.remove(0);
+        assert!(device.source.ends_with("volumeDevices/publish/x/a"), "{device:?}");
+        assert_eq!(device.destination, "/dev/data");
+        let grow = |volume: &mut Value| volume["spec"]["capacity"]["storage"] = json!("3Gi");
+        machine.storage.change(resources::PERSISTENT_VOLUMES, "x", grow);
+        let claim = || machine.storage.get(resources::PERSISTENT_VOLUME_CLAIMS, "x");
+        machine.wait("the size", |_| claim()["status"]["capacity"]["storage"] == "3Gi").await;
+    });
+    assert_eq!(disks.calls().last().map(String::as_str), Some("grow to 3 x"));
+    runtime.shutdown_background();
+}
+
+#[test]
+fn a_folder_of_the_machine_is_bound_measured_and_left_with_its_files() {
+    in_own_mounts(|| {
+        let machine = Machine::new();
+        let source = json!({"path": machine.path("disk"), "type": "DirectoryOrCreate"});
+        machine.storage.bind("x", json!({"hostPath": source}));
+        let (runtime, agent) = start(&machine);
+        runtime.block_on(run(&machine, &agent, "a", claiming("x")));
+        let mount = machine.shims.config(&machine.shim_dir("a"), "c.0").mounts.remove(0);
+        fs::write(Path::new(&mount.source).join("kept"), "x").expect("a file");
+        runtime.block_on(async {
+            let is_measured =
+                |_: &FakeState| agent.census().volumes.iter().any(|it| it.usage.bytes.total > 0);
+            machine.wait("its usage", is_measured).await;
+            delete(&machine, &agent, "a").await;
+        });
+        assert!(machine.path("disk/kept").exists());
+        assert_eq!(mounts_below(&machine.path("")), 0);
+        runtime.shutdown_background();
+    });
+}
+
+#[test]
+fn a_fenced_volume_ends_its_pods_for_good_and_no_others() {
+    let (machine, disks) = node(json!({}));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        run(&machine, &agent, "a", claiming("x")).await;
+        run(&machine, &agent, "b", claiming("y")).await;
+        agent.fence(DRIVER, "x", "another node has taken it").expect("fenced");
+        machine.wait("the end of a", |known| known.phase("a") == "Failed").await;
+        machine.wait("that x is given back", |_| machine.storage.in_use() == ["y"]).await;
+        let reason = machine.known(|known| known.status("a")?.reason.clone());
+        assert_eq!(reason.as_deref(), Some("VolumeFenced"));
+        assert!(machine.known(|known| known.phase("b") == "Running"));
+    });
+    assert_eq!(disks.calls()[4..], ["unpublish x", "unstage x"]);
+}
+
+#[test]
+fn unpublishing_keeps_files_in_the_target_directory() {
+    let (machine, disks) = node(json!({}));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        run(&machine, &agent, "a", claiming("x")).await;
+        let file = machine.path("kubelet/pods/a/volumes/kubernetes.io~csi/x/mount/data");
+        fs::write(&file, "only copy").expect("a file");
+        agent.take(Change::Pod(machine.delete("a"))).await;
+        let attempts = || disks.calls().iter().filter(|it| *it == "unpublish x").count();
+        machine.wait("a retry", |_| attempts() > 1).await;
+        assert_eq!(fs::read_to_string(&file).expect("kept"), "only copy");
+        let reported = |it: &String| it.contains("written to the node and not to the volume");
+        machine.wait("an Event", |known| known.events.iter().any(reported)).await;
+        fs::remove_file(&file).expect("removed");
+        machine.wait("the deletion", |known| known.deleted.contains("a")).await;
+    });
+    runtime.shutdown_background();
+}
+
+#[test]
+fn volume_under_a_restore_hold_is_not_staged() {
+    let (machine, disks) = node(json!({}));
+    let volumes = resources::PERSISTENT_VOLUMES;
+    machine.storage.change(volumes.clone(), "x", |it| restore_hold::hold(&volumes, it));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        agent.take(Change::Pod(machine.create("a", claiming("x")))).await;
+        machine.wait("the reason", |it| says(it, "a", "podium backup take-over")).await;
+        assert_eq!(disks.calls(), [""; 0]);
+        machine.storage.change(volumes.clone(), "x", |it| restore_hold::release(&volumes, it));
+        machine.wait_running("a", "c", 0).await;
+    });
+    runtime.shutdown_background();
+}

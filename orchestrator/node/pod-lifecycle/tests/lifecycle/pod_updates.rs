@@ -1,0 +1,113 @@
+//! What is done to a pod while it runs: containers are added to debug it, and it is resized.
+
+use std::time::Duration;
+
+use podium_pod_lifecycle::{Phase, PodEvent, Rejection};
+use serde_json::{Value, json};
+
+use super::fake_runtime::{Behaviour, Node, Script, pod};
+
+const A_WHILE: Duration = Duration::from_secs(20);
+
+fn debug(node: &mut Node, names: &[&str]) {
+    let added: Value = names.iter().map(|name| json!({"name": name, "image": "tools:1"})).collect();
+    node.edit(|pod| pod["spec"]["ephemeralContainers"] = added);
+    node.run_for(A_WHILE);
+}
+
+#[test]
+fn ephemeral_containers_run_once_and_have_no_say_in_the_pod() {
+    let ends = [("c", Behaviour::exit(100, 0)), ("d1", Behaviour::exit(1, 1))];
+    let containers = ends.map(|(name, it)| (name.to_owned(), vec![it])).into();
+    let mut node =
+        Node::new(pod(&[], &["c"], "OnFailure"), Script { containers, ..Script::default() });
+    node.bind(Ok(()));
+    debug(&mut node, &["d1"]);
+    debug(&mut node, &["d1", "d2"]);
+    node.restart_program();
+    node.run_for(A_WHILE);
+    assert_eq!(["c", "d1", "d2"].map(|it| node.is_running(it)), [true, false, true]);
+    assert_eq!(node.condition("Ready").0, "True");
+    node.run_until("the end", |node| node.phase().is_terminal());
+    assert_eq!((node.phase(), node.live_count(), node.start_times.len()), (Phase::Succeeded, 0, 3));
+}
+
+#[test]
+fn pod_that_hangs_in_its_initialisation_can_be_debugged() {
+    let mut node = Node::new(pod(&["i"], &["c"], "Always"), Script::default());
+    node.bind(Ok(()));
+    debug(&mut node, &["d"]);
+    assert_eq!(["i", "c", "d"].map(|it| node.is_running(it)), [true, false, true]);
+    node.reboot();
+    node.run_for(A_WHILE);
+    assert_eq!(["i", "c", "d"].map(|it| node.is_running(it)), [true, false, false]);
+}
+
+/// Its container has one core and 1Gi, and restarts for other memory.
+fn sized() -> Node {
+    let mut pod = pod(&[], &["c"], "OnFailure");
+    let container = &mut pod["spec"]["containers"][0];
+    container["resources"] = json!({"requests": {"cpu": "1", "memory": "1Gi"}});
+    container["resizePolicy"] =
+        json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
+    let mut node = Node::new(pod, Script::default());
+    node.bind(Ok(()));
+    node.run_for(A_WHILE);
+    node
+}
+
+fn resize(node: &mut Node, name: &str, amount: &str) {
+    node.edit(|pod| pod["spec"]["containers"][0]["resources"]["requests"][name] = json!(amount));
+    node.run_for(Duration::from_secs(1));
+}
+
+/// What the container was granted and what it has, and its restarts.
+fn size(node: &Node, name: &str) -> Value {
+    let it = json!(node.container("c"));
+    json!([it["allocatedResources"][name], it["resources"]["requests"][name], it["restartCount"]])
+}
+
+#[test]
+fn resize_restarts_a_container_only_for_what_its_policy_names() {
+    let mut node = sized();
+    for (name, amount, restarts) in
+        [("cpu", "2", 0), ("memory", "1024Mi", 0), ("memory", "2Gi", 1), ("memory", "3Gi", 2)]
+    {
+        resize(&mut node, name, amount);
+        assert_eq!(size(&node, name), json!([amount, amount, restarts]));
+        assert!(node.is_running("c") && node.remarks().is_empty(), "{:?}", node.remarks());
+    }
+}
+
+#[test]
+fn size_without_room_is_not_had_by_a_crash_or_a_reboot() {
+    let mut node = sized();
+    node.script.no_room = Some(Rejection { reason: "Deferred".to_owned(), message: String::new() });
+    resize(&mut node, "cpu", "8");
+    node.kill_container("c");
+    node.run_for(A_WHILE);
+    node.reboot();
+    node.run_for(A_WHILE);
+    assert_eq!(size(&node, "cpu"), json!(["1", "1", 2]));
+    assert_eq!(node.remarks(), ["PodResizePending Deferred"]);
+    resize(&mut node, "cpu", "1");
+    assert!(node.remarks().is_empty());
+    resize(&mut node, "cpu", "8");
+    node.feed(PodEvent::SizeJudged(Ok(())));
+    node.run_for(A_WHILE);
+    assert_eq!((size(&node, "cpu"), node.remarks()), (json!(["8", "8", 2]), Vec::new()));
+}
+
+#[test]
+fn resize_that_the_kernel_refuses_is_shown_and_tried_again() {
+    let mut node = sized();
+    node.script.resize_fails = Some("no".to_owned());
+    resize(&mut node, "cpu", "2");
+    node.restart_program();
+    node.run_for(A_WHILE);
+    assert_eq!(size(&node, "cpu"), json!(["2", "1", 0]));
+    assert_eq!(node.remarks(), ["PodResizeInProgress Error"]);
+    node.script.resize_fails = None;
+    node.run_for(A_WHILE);
+    assert_eq!((size(&node, "cpu"), node.remarks()), (json!(["2", "2", 0]), Vec::new()));
+}

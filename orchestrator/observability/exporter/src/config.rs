@@ -1,0 +1,80 @@
+//! What a TelemetryExport says, and how its receivers are found and known.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_tls::TrustStore;
+use reqwest::Url;
+use serde::Deserialize;
+use tokio_rustls::rustls::ClientConfig;
+
+use crate::Exporter;
+
+/// The `spec` of a TelemetryExport.
+#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ExportConfig {
+    pub(crate) otlp: Option<Receiver>,
+    pub(crate) syslog: Option<Receiver>,
+    pub(crate) exclude_namespaces: BTreeSet<String>,
+}
+
+/// All but the first two fields are OTLP's.
+#[derive(Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Receiver {
+    pub(crate) endpoint: String,
+    ca_bundle: String,
+    pub(crate) headers: BTreeMap<String, String>,
+    pub(crate) logs: Option<bool>,
+    pub(crate) traces: Option<Traces>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Traces {
+    pub(crate) sampling_rate_per_million: u32,
+}
+
+/// Where a receiver is now.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct ResolvedEndpoint {
+    pub(crate) url: Url,
+    /// As its certificate has to say.
+    pub(crate) host: String,
+    /// Of a Service. The machine's name servers do not know those.
+    pub(crate) address: Option<IpAddr>,
+}
+
+impl Receiver {
+    /// The error is a sentence.
+    pub(crate) fn place(&self, shipper: &Exporter) -> Result<ResolvedEndpoint, String> {
+        let url = Url::parse(&self.endpoint).map_err(|error| error.to_string())?;
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_ascii_lowercase();
+        let labels: Vec<&str> = host.split('.').collect();
+        let address = match labels[..] {
+            [name, namespace, "svc"] | [name, namespace, "svc", "cluster", "local"] => {
+                let none = || format!("{namespace} has no Service {name} with a cluster IP");
+                Some(shipper.cluster.service(namespace, name).ok_or_else(none)?)
+            }
+            _ => None,
+        };
+        Ok(ResolvedEndpoint { url, host, address })
+    }
+
+    /// Trusts `caBundle`, or the machine's CAs if it is empty. For an endpoint without TLS, no CA is kept in memory.
+    pub(crate) fn tls(&self, shipper: &Exporter) -> Result<Arc<ClientConfig>, String> {
+        let trust = if !["https:", "tls:"].iter().any(|scheme| self.endpoint.starts_with(scheme)) {
+            TrustStore::default()
+        } else if self.ca_bundle.is_empty() {
+            TrustStore::system().and(&shipper.own_authorities)
+        } else {
+            let bundle = STANDARD.decode(&self.ca_bundle).map_err(|error| error.to_string())?;
+            TrustStore::only(bundle).map_err(|error| error.to_string())?
+        };
+        Ok(Arc::new(trust.client_config()))
+    }
+}

@@ -1,0 +1,187 @@
+//! One log of a container, which its shim writes and rotates meanwhile: `0.log`, and before it `0.log.1`, `0.log.2` and so on.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use podium_agent::{LogEntry, LogOrigin};
+use serde::{Deserialize, Serialize};
+
+use super::{BATCH_BYTES, Kind, Line};
+
+/// A line that its container has written in pieces is joined up to this length.
+const LINE_BYTES: usize = 64 * 1024;
+/// For the rest of a line that is begun. A prompt has none.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// `2026-11-21T10:34:28.123456789Z`
+const TIME_BYTES: usize = 30;
+
+/// How far a log is read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Checkpoint {
+    inode: u64,
+    /// The time of the part's first entry: its inode goes to a later part when it is removed.
+    begins: String,
+    offset: u64,
+}
+
+/// See the module.
+pub(super) struct Log {
+    pub(super) path: PathBuf,
+    /// The number of its oldest part.
+    pub(super) oldest: u8,
+    /// Whether nothing is written to it any more.
+    pub(super) is_closed: bool,
+}
+
+impl Log {
+    /// Some lines behind a mark, and the mark behind them; `None` if there is nothing for now.
+    pub(super) fn read(
+        &self,
+        mark: Option<&Checkpoint>,
+        most: usize,
+    ) -> io::Result<Option<(Checkpoint, Vec<Line>)>> {
+        if let (Some(mark), Ok(now)) = (mark, self.path.metadata())
+            && (now.ino(), now.len()) == (mark.inode, mark.offset)
+        {
+            return Ok(None);
+        }
+        let mut parts = self.parts()?;
+        // A part that is gone was older than all that are left.
+        if let Some(mark) = mark
+            && let Some(own) = parts.iter().position(|(_, it)| it.is_of_part(mark))
+        {
+            parts.truncate(own + 1);
+            parts[own].1.offset = mark.offset;
+        }
+        while let Some((file, mut mark)) = parts.pop() {
+            let facts = file.metadata()?;
+            let left = facts.len().saturating_sub(mark.offset);
+            let mut text = vec![0; left.min(BATCH_BYTES as u64) as usize];
+            file.read_exact_at(&mut text, mark.offset)?;
+            let is_fresh = facts.modified()?.elapsed().is_ok_and(|age| age < PATIENCE);
+            let is_cut = (text.len() as u64) < left;
+            let goes_on = is_cut || (parts.is_empty() && is_fresh && !self.is_closed);
+            let (lines, used) = lines(&text, most, goes_on);
+            // No entry is so long: a power cut has left it.
+            let used = if used == 0 && is_cut { text.len() } else { used };
+            if used > 0 {
+                mark.offset = mark.offset.saturating_add(used as u64);
+                return Ok(Some((mark, lines)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Those that have an entry, the newest first, each with a mark at its beginning. They are opened in the direction in which a rotation
+    /// moves them, so one may be met twice and none is missed.
+    fn parts(&self) -> io::Result<Vec<(File, Checkpoint)>> {
+        let mut parts: Vec<(File, Checkpoint)> = Vec::new();
+        for age in 0..=self.oldest.saturating_add(1) {
+            let ending = if age == 0 { "log".to_owned() } else { format!("log.{age}") };
+            let file = match File::open(self.path.with_extension(ending)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                file => file?,
+            };
+            let (inode, mut time) = (file.metadata()?.ino(), [0; TIME_BYTES]);
+            let is_known = parts.iter().any(|(_, it)| it.inode == inode);
+            if file.read_at(&mut time, 0)? == TIME_BYTES && !is_known {
+                let begins = String::from_utf8_lossy(&time).into_owned();
+                parts.push((file, Checkpoint { inode, begins, offset: 0 }));
+            }
+        }
+        Ok(parts)
+    }
+}
+
+impl Checkpoint {
+    fn is_of_part(&self, other: &Self) -> bool {
+        self.inode == other.inode && self.begins == other.begins
+    }
+}
+
+/// About `most` lines of these entries, and how many bytes they took. If the text `goes_on`, a line that is begun is left for later.
+fn lines(text: &[u8], most: usize, goes_on: bool) -> (Vec<Line>, usize) {
+    let line = |(first, text): (LogEntry<'_>, Vec<u8>)| Line {
+        time: first.time.parse().unwrap_or_default(),
+        kind: if first.origin == LogOrigin::Stdout { Kind::Stdout } else { Kind::Stderr },
+        text: String::from_utf8_lossy(text.strip_suffix(b"\r").unwrap_or(&text)).into_owned(),
+    };
+    let (mut lines, mut begun) = (Vec::new(), None::<(LogEntry<'_>, Vec<u8>)>);
+    let (mut used, mut seen) = (0, 0);
+    for raw in text.split_inclusive(|byte| *byte == b'\n').filter(|raw| raw.ends_with(b"\n")) {
+        if let Some(entry) = LogEntry::parse(raw) {
+            if let Some(other) = begun.take_if(|(first, _)| first.origin != entry.origin) {
+                lines.push(line(other));
+                used = seen;
+            }
+            if lines.len() >= most {
+                break;
+            }
+            begun.get_or_insert((entry, Vec::new())).1.extend_from_slice(entry.text);
+            // By what the entries take, not their texts: a line may come letter by letter.
+            let is_long = seen + raw.len() - used >= LINE_BYTES;
+            lines.extend(begun.take_if(|_| !entry.partial || is_long).map(line));
+        }
+        seen += raw.len();
+        if begun.is_none() {
+            used = seen;
+        }
+    }
+    if let Some(rest) = begun.filter(|_| !goes_on) {
+        lines.push(line(rest));
+        used = seen;
+    }
+    (lines, used)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries(all: &[&str]) -> Vec<u8> {
+        all.iter()
+            .flat_map(|it| format!("2026-11-21T10:00:00.000000000Z {it}\n").into_bytes())
+            .collect()
+    }
+
+    fn texts(lines: Vec<Line>) -> Vec<String> {
+        lines.into_iter().map(|line| line.text).collect()
+    }
+
+    #[test]
+    fn pieces_are_joined_and_a_line_that_is_begun_waits_while_more_may_come() {
+        let whole = entries(&["stdout P a", "stdout F b", "stdout P c", "stderr F d", "torn"]);
+        let text = [whole.clone(), entries(&["stdout P e"]), b"2026-".to_vec()].concat();
+        let read = |most, goes_on| {
+            let (lines, used) = lines(&text, most, goes_on);
+            (texts(lines).join(" "), used)
+        };
+        assert_eq!(read(9, true), ("ab c d".to_owned(), whole.len()));
+        assert_eq!(read(9, false), ("ab c d e".to_owned(), text.len() - 5));
+        assert_eq!(read(2, true), ("ab c".to_owned(), 3 * entries(&["stdout P a"]).len()));
+    }
+
+    #[test]
+    fn a_line_without_an_end_holds_nothing_up() {
+        let text = entries(&["stdout P x"; 3000]);
+        let (lines, used) = lines(&text, 9, true);
+        assert!(used >= LINE_BYTES, "{used}");
+        assert_eq!(texts(lines).concat().len(), used / (text.len() / 3000));
+    }
+
+    #[test]
+    fn a_mark_is_not_taken_for_one_of_a_later_part_with_the_same_inode() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let log = Log { path: folder.path().join("0.log"), oldest: 0, is_closed: true };
+        std::fs::write(&log.path, entries(&["stdout F a"])).expect("a log");
+        let (mark, _) = log.read(None, 9).expect("read").expect("a line");
+        assert!(log.read(Some(&mark), 9).expect("read").is_none());
+        let later = String::from_utf8(entries(&["stdout F b", "stdout F c"])).expect("text");
+        std::fs::write(&log.path, later.replace("T10", "T11")).expect("the same file");
+        let (_, lines) = log.read(Some(&mark), 9).expect("read").expect("lines");
+        assert_eq!(texts(lines), ["b", "c"]);
+    }
+}

@@ -1,0 +1,293 @@
+//! The shipper between real files and receivers on loopback.
+
+mod receivers;
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_exporter::{Cluster, ExportConfig, Exporter, LogDirs};
+use podium_init::flight_recorder::kmsg::Line;
+use podium_init::flight_recorder::{BootInfo, Writer};
+use podium_telemetry::Exposition;
+use podium_telemetry::spans::{Span, SpanIds};
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UdpSocket;
+use tokio::task::JoinSet;
+
+use receivers::{Otlp, listener, tls};
+
+const WEB: &str = "shop_web-5d-x_u1";
+
+/// Only a hang takes this long.
+async fn soon<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(60), work).await.expect("in time")
+}
+
+async fn until(is_so: impl Fn() -> bool) {
+    soon(async {
+        while !is_so() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+}
+
+struct FakeCluster;
+
+impl Cluster for FakeCluster {
+    fn pod(&self, _: &str, _: &str) -> Option<Value> {
+        let owner = json!({"kind": "ReplicaSet", "name": "web-5d", "controller": true});
+        let labels = json!({"pod-template-hash": "5d"});
+        Some(json!({"metadata": {"uid": "u1", "labels": labels, "ownerReferences": [owner]}}))
+    }
+
+    fn service(&self, namespace: &str, name: &str) -> Option<IpAddr> {
+        ((namespace, name) == ("watch", "collector")).then_some([127, 0, 0, 1].into())
+    }
+}
+
+struct Machine {
+    shipper: Arc<Exporter>,
+    running: JoinSet<()>,
+    _disk: tempfile::TempDir,
+}
+
+impl Machine {
+    fn new() -> Self {
+        let disk = tempfile::tempdir().expect("a folder");
+        let [pods, deleted_pods, recorder, bookmarks] =
+            ["pods", "deleted", "recorder", "bookmarks"].map(|name| disk.path().join(name));
+        let shipper = Arc::new(Exporter {
+            node: "n1".to_owned(),
+            folders: LogDirs { pods, deleted_pods, recorder, bookmarks },
+            own_authorities: String::new(),
+            cluster: Arc::new(FakeCluster),
+            spans: Arc::default(),
+            tallies: podium_exporter::StatsByReceiver::default(),
+        });
+        Self { shipper, running: JoinSet::new(), _disk: disk }
+    }
+
+    /// Ends what runs, wherever it is, and begins anew.
+    async fn ship(&mut self, spec: Value) {
+        self.running.shutdown().await;
+        let export: ExportConfig = serde_json::from_value(spec).expect("a spec");
+        let shipper = Arc::clone(&self.shipper);
+        self.running.spawn(async move { shipper.ship(&export).await });
+    }
+
+    /// Writes as a shim does, at this second.
+    fn write(&self, pod: &str, second: u8, lines: &[impl AsRef<str>]) -> PathBuf {
+        let folder = self.shipper.folders.pods.join(pod).join("app");
+        fs::create_dir_all(&folder).expect("a folder");
+        let log = folder.join("2.log");
+        let entry = |text| format!("2026-11-21T10:00:{second:02}.000000007Z stdout F {text}\n");
+        let entries: String = lines.iter().map(AsRef::as_ref).map(entry).collect();
+        let mut file = File::options().create(true).append(true).open(&log).expect("a log");
+        file.write_all(entries.as_bytes()).expect("written");
+        log
+    }
+
+    fn say(&self, boot: &str, lines: &[(u64, &str)]) {
+        let about = BootInfo { boot: boot.to_owned(), began: 1000, ..BootInfo::default() };
+        let mut writer = Writer::begin(&self.shipper.folders.recorder, &about, 10).expect("a boot");
+        for (second, text) in lines {
+            let line = Line { at: Duration::from_secs(*second), text: (*text).to_owned() };
+            writer.line(&line).expect("written");
+        }
+    }
+
+    fn bookmarks(&self) -> String {
+        fs::read_to_string(self.shipper.folders.bookmarks.join("otlp.json")).unwrap_or_default()
+    }
+
+    fn metrics(&self) -> String {
+        let mut page = Exposition::default();
+        self.shipper.write(&mut page);
+        page.into_text()
+    }
+}
+
+fn to(receiver: &Otlp) -> Value {
+    json!({"otlp": {"endpoint": format!("http://collector.watch.svc:{}", receiver.port)}})
+}
+
+fn attributes(of: &Value) -> Value {
+    let all = of["attributes"].as_array().into_iter().flatten();
+    let value = |it: &Value| it["value"].as_object()?.values().next().cloned();
+    all.map(|it| (it["key"].as_str().unwrap_or_default(), value(it))).collect()
+}
+
+#[tokio::test]
+async fn lines_come_by_tls_to_a_service_with_whose_they_are() {
+    let (mut machine, (acceptor, bundle)) = (Machine::new(), tls("collector.watch.svc"));
+    let mut receiver = Otlp::start(Some(acceptor)).await;
+    machine.write(WEB, 0, &["hello"]);
+    machine.write("watch_collector_u2", 0, &["an echo"]);
+    machine.say("b1", &[(2, "node: WARN it is late")]);
+    let endpoint = format!("https://collector.watch.svc:{}/otlp/", receiver.port);
+    let otlp = json!({"endpoint": endpoint, "caBundle": bundle, "headers": {"X-Scope-OrgID": "a"}});
+    machine.ship(json!({"otlp": otlp, "excludeNamespaces": ["watch"]})).await;
+    let posted = receiver.next().await;
+    assert_eq!(posted.head.uri, "/otlp/v1/logs");
+    assert_eq!(posted.head.headers["x-scope-orgid"], "a");
+    let [own, web] = [0, 1].map(|at| &posted.body["resourceLogs"][at]);
+    let expected = json!({
+        "host.name": "n1", "k8s.node.name": "n1", "service.name": "web", "k8s.namespace.name": "shop",
+        "k8s.pod.name": "web-5d-x", "k8s.pod.uid": "u1", "k8s.container.name": "app",
+        "k8s.container.restart_count": "2", "k8s.replicaset.name": "web-5d", "k8s.deployment.name": "web",
+    });
+    assert_eq!(attributes(&web["resource"]), expected);
+    assert_eq!(web["scopeLogs"][0]["logRecords"][0]["timeUnixNano"], "1795255200000000007");
+    assert_eq!(attributes(&own["resource"])["service.name"], "node");
+    let said = &own["scopeLogs"][0]["logRecords"][0];
+    assert_eq!(
+        (&said["severityText"], &said["timeUnixNano"]),
+        (&json!("WARN"), &json!("1002000000000"))
+    );
+    assert_eq!(posted.answer(200), ["WARN it is late", "hello"]);
+}
+
+#[tokio::test]
+async fn what_is_rotated_and_put_away_while_a_receiver_fails_comes_once_and_in_order() {
+    let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
+    let lines: Vec<String> = (0..9000).map(|number| number.to_string()).collect();
+    let log = machine.write(WEB, 0, &lines[..3000]);
+    machine.ship(to(&receiver)).await;
+    let first = receiver.next().await.answer(503);
+    let held = receiver.next().await;
+    fs::rename(&log, log.with_extension("log.2")).expect("rotated");
+    fs::rename(machine.write(WEB, 1, &lines[3000..6000]), log.with_extension("log.1"))
+        .expect("rotated");
+    machine.write(WEB, 2, &lines[6000..]);
+    let LogDirs { pods, deleted_pods, .. } = &machine.shipper.folders;
+    fs::create_dir(deleted_pods).expect("a shelf");
+    fs::rename(pods.join(WEB), deleted_pods.join(WEB)).expect("put away");
+    assert_eq!(held.answer(401), first);
+    assert_eq!(machine.bookmarks(), "");
+    assert_eq!(receiver.take(lines.len()).await, lines);
+    until(|| machine.bookmarks().contains(&format!(r#""open":{{}},"done":["{WEB}"]"#))).await;
+}
+
+#[tokio::test]
+async fn a_node_that_begins_anew_goes_on_behind_what_was_taken() {
+    let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
+    machine.say("b0", &[(1, "before anybody wanted it")]);
+    machine.say("b1", &[(1, "one"), (1, "two")]);
+    machine.write(WEB, 0, &["taken"]);
+    machine.ship(to(&receiver)).await;
+    assert_eq!(receiver.take(3).await, ["one", "two", "taken"]);
+    until(|| !machine.bookmarks().is_empty()).await;
+    machine.write(WEB, 1, &["not answered"]);
+    let _held = receiver.next().await;
+    machine.say("b1", &[(1, "three"), (9, "last words")]);
+    machine.say("b2", &[(0, "booted")]);
+    machine.ship(to(&receiver)).await;
+    assert_eq!(receiver.take(4).await, ["three", "last words", "booted", "not answered"]);
+}
+
+#[tokio::test]
+async fn one_that_says_much_or_is_refused_keeps_nobody_waiting() {
+    let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
+    machine.write("a_loud_u", 0, &["noise"; 10_000]);
+    machine.write("b_quiet_u", 0, &["a word"]);
+    machine.ship(to(&receiver)).await;
+    assert_eq!(receiver.next().await.answer(400).len(), 2000);
+    assert_eq!(receiver.next().await.answer(200)[0], "a word");
+    let refused = "podium_export_refused_total{receiver=\"otlp\",signal=\"logs\"} 2000\n";
+    assert!(machine.metrics().contains(refused), "{}", machine.metrics());
+}
+
+#[tokio::test]
+async fn spans_come_if_they_are_wanted() {
+    let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
+    let mut spec = to(&receiver);
+    (spec["otlp"]["logs"], spec["otlp"]["traces"]) =
+        (json!(false), json!({"samplingRatePerMillion": 5}));
+    machine.write(WEB, 0, &["not wanted"]);
+    machine.ship(spec).await;
+    let spans = Arc::clone(&machine.shipper.spans);
+    until(|| spans.sample(None, || 4).is_some()).await;
+    let (ids, second) = (SpanIds { trace: 0xab, span: 1, parent: Some(2) }, Duration::from_secs(1));
+    let name = "GET pods".to_owned();
+    spans.add(Span { ids, name, began: second, time: second, code: 503, attributes: Vec::new() });
+    let posted = receiver.next().await;
+    assert_eq!(posted.head.uri, "/v1/traces");
+    let expected = json!({
+        "traceId": "000000000000000000000000000000ab", "spanId": "0000000000000001",
+        "parentSpanId": "0000000000000002", "name": "GET pods", "kind": 2, "status": {"code": 2},
+        "startTimeUnixNano": "1000000000", "endTimeUnixNano": "2000000000",
+        "attributes": [{"key": "http.response.status_code", "value": {"intValue": "503"}}],
+    });
+    assert_eq!(posted.body["resourceSpans"][0]["scopeSpans"][0]["spans"], json!([expected]));
+    machine.ship(json!({})).await;
+    until(|| spans.sample(None, || 4).is_none()).await;
+}
+
+const MESSAGE: &str = r#"<14>1 2026-11-21T10:00:00.000000Z n1 app - stdout [k8s@32473 namespace="shop" pod="web-5d-x" uid="u1" container="app"] héllo"#;
+
+#[tokio::test]
+async fn syslog_comes_again_until_its_receiver_has_read_it_whatever_the_other_does() {
+    let (mut machine, mut silent) = (Machine::new(), Otlp::start(None).await);
+    let (listener, port) = listener().await;
+    machine.write(WEB, 0, &["héllo"]);
+    let mut spec = to(&silent);
+    spec["syslog"] = json!({"endpoint": format!("tcp://127.0.0.1:{port}")});
+    machine.ship(spec).await;
+    let _held = silent.next().await;
+    let (mut dying, _) = soon(listener.accept()).await.expect("a connection");
+    dying.read_u8().await.expect("a byte");
+    drop(dying);
+    let ((mut stream, _), mut text) =
+        (soon(listener.accept()).await.expect("another"), String::new());
+    stream.read_to_string(&mut text).await.expect("all of it");
+    assert_eq!(text, format!("{} {MESSAGE}", MESSAGE.len()));
+    drop(stream);
+    until(|| machine.metrics().contains("sent_total{receiver=\"syslog\",signal=\"logs\"} 1\n"))
+        .await;
+}
+
+#[tokio::test]
+async fn syslog_by_tls_comes_only_to_who_has_the_name() {
+    let (mut machine, (acceptor, bundle)) = (Machine::new(), tls("collector.watch.svc"));
+    let (listener, port) = listener().await;
+    machine.say("b1", &[(2, "a disk is gone")]);
+    let to =
+        |host| json!({"syslog": {"endpoint": format!("tls://{host}:{port}"), "caBundle": bundle}});
+    let greet = async || acceptor.accept(listener.accept().await?.0).await;
+    machine.ship(to("127.0.0.1")).await;
+    assert!(soon(greet()).await.is_err());
+    machine.ship(to("collector.watch.svc")).await;
+    let mut text = String::new();
+    // The first may have tried once more.
+    while text.is_empty() {
+        let Ok(mut stream) = soon(greet()).await else { continue };
+        stream.read_to_string(&mut text).await.expect("all of it");
+    }
+    assert_eq!(text, "63 <6>1 1970-01-01T00:16:42.000000Z n1 kernel - - - a disk is gone");
+}
+
+#[tokio::test]
+async fn datagrams_wait_while_nobody_listens_and_are_cut_to_fit() {
+    let mut machine = Machine::new();
+    // One that is connected to another has the port, and hears nobody else.
+    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+    socket.connect("127.0.0.1:9").await.expect("connected");
+    let address = socket.local_addr().expect("bound");
+    machine.write(WEB, 0, &["héllo".to_owned(), "é".repeat(2000)]);
+    machine.ship(json!({"syslog": {"endpoint": format!("udp://{address}")}})).await;
+    until(|| machine.metrics().contains("failures_total{receiver=\"syslog\"")).await;
+    drop(socket);
+    let (socket, mut datagram) = (UdpSocket::bind(address).await.expect("the port"), [0; 4096]);
+    let mut next = async || {
+        let length = soon(socket.recv(&mut datagram)).await.expect("a datagram");
+        String::from_utf8(datagram[..length].to_vec()).expect("whole letters")
+    };
+    while next().await != MESSAGE {}
+    assert!((2047..=2048).contains(&next().await.len()));
+}

@@ -1,0 +1,138 @@
+//! Prometheus' text format, version 0.0.4.
+
+use std::fmt::Write as _;
+
+use crate::histogram::{BOUNDS, Histogram};
+
+/// What a [`Exposition`] is to HTTP.
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Names and values.
+pub type Labels<'a> = [(&'a str, &'a str)];
+
+/// Families of metrics, one after the other: each is begun, and then given all its samples.
+#[derive(Debug, Default)]
+pub struct Exposition {
+    text: String,
+    family: String,
+}
+
+impl Exposition {
+    /// A page that goes on with a family which another has begun.
+    #[must_use]
+    pub fn within(family: &str) -> Self {
+        Self { text: String::new(), family: family.to_owned() }
+    }
+
+    /// Begins a family whose numbers only grow.
+    pub fn counter(&mut self, name: &str, help: &str) -> &mut Self {
+        self.begin(name, "counter", help)
+    }
+
+    /// Begins a family whose numbers go up and down.
+    pub fn gauge(&mut self, name: &str, help: &str) -> &mut Self {
+        self.begin(name, "gauge", help)
+    }
+
+    /// Begins a family of [`Exposition::times`].
+    pub fn histogram(&mut self, name: &str, help: &str) -> &mut Self {
+        self.begin(name, "histogram", help)
+    }
+
+    /// A sample of the family that was begun last.
+    pub fn value(&mut self, labels: &Labels<'_>, value: f64) {
+        self.sample("", labels.iter().copied(), value);
+    }
+
+    /// The same of a whole number.
+    pub fn count(&mut self, labels: &Labels<'_>, count: u64) {
+        self.value(labels, count as f64);
+    }
+
+    /// The same of a histogram.
+    pub fn times(&mut self, labels: &Labels<'_>, times: &Histogram) {
+        let (own, mut below) = (labels.iter().copied(), 0_u64);
+        let bounds = BOUNDS.iter().map(|(_, text)| *text).chain(["+Inf"]);
+        for (bound, count) in bounds.zip(times.buckets) {
+            below = below.saturating_add(count);
+            self.sample("_bucket", own.clone().chain([("le", bound)]), below as f64);
+        }
+        self.sample("_sum", own.clone(), times.sum.as_secs_f64());
+        self.sample("_count", own, below as f64);
+    }
+
+    /// All that was written.
+    #[must_use]
+    pub fn into_text(self) -> String {
+        self.text
+    }
+
+    fn begin(&mut self, name: &str, kind: &str, help: &str) -> &mut Self {
+        // Writing to a string does not fail.
+        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        name.clone_into(&mut self.family);
+        self
+    }
+
+    /// A label without a value is none to Prometheus, and is left out.
+    fn sample<'a>(
+        &mut self,
+        ending: &str,
+        labels: impl Iterator<Item = (&'a str, &'a str)>,
+        value: f64,
+    ) {
+        let text = &mut self.text;
+        text.extend([self.family.as_str(), ending]);
+        let mut before = "{";
+        for (name, value) in labels.filter(|(_, value)| !value.is_empty()) {
+            text.extend([before, name, "=\""]);
+            for letter in value.chars() {
+                match letter {
+                    '\n' => text.push_str("\\n"),
+                    '"' | '\\' => text.extend(['\\', letter]),
+                    _ => text.push(letter),
+                }
+            }
+            text.push('"');
+            before = ",";
+        }
+        let _ = writeln!(text, "{} {value}", if before == "," { "}" } else { "" });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn no_value_of_a_label_ends_its_line() {
+        let mut page = Exposition::default();
+        page.gauge("g", "Help.").value(&[], 0.5);
+        page.count(&[("empty", ""), ("a", "x\"} 1\n\\"), ("b", "é")], 3);
+        let expected =
+            "# HELP g Help.\n# TYPE g gauge\ng 0.5\ng{a=\"x\\\"} 1\\n\\\\\",b=\"é\"} 3\n";
+        assert_eq!(page.into_text(), expected);
+    }
+
+    #[test]
+    fn a_bucket_has_all_up_to_its_bound() {
+        let (mut page, mut times) = (Exposition::within("h"), Histogram::default());
+        for milliseconds in [1000, 1001, 999_999] {
+            times.note(Duration::from_millis(milliseconds), 2);
+        }
+        page.times(&[], &times);
+        let text = page.into_text();
+        for line in [
+            "h_bucket{le=\"0.5\"} 0",
+            "h_bucket{le=\"1\"} 2",
+            "h_bucket{le=\"300\"} 4",
+            "h_bucket{le=\"+Inf\"} 6",
+            "h_sum 2004",
+            "h_count 6",
+        ] {
+            assert!(text.lines().any(|it| it == line), "{line}:\n{text}");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! A node on which the volume is closed: when it takes it, the two commits of that, and letting go.
+//!
+//! Pods take it from anybody: who may wish for it is not decided here. To bring copies up to date it is taken only from nobody, or
+//! from a writer that is away and has no pods that could miss it.
+
+use podium_types::kinds::podium::allotment::AllotmentPhase;
+use podium_types::kinds::podium::replicated_volume::{CopyLag, CopyOrder};
+
+use super::ReconcilePass;
+use crate::interface::DiskOperation;
+use crate::planted_bugs::{self, Bug};
+
+impl ReconcilePass<'_> {
+    pub(super) fn take(&mut self) {
+        let (status, id) = (&self.volume.status, self.me.id);
+        if matches!(self.keeper.work(), Some(DiskOperation::Open { .. } | DiskOperation::Close)) {
+            return;
+        }
+        let is_writer = status.writer == Some(id);
+        let is_able = self.seen.bytes.is_some() && self.now.monotonic >= self.keeper.take_at;
+        let has_reason = self.is_wanted() || (self.is_vacant() && self.has_chores());
+        let is_whole = self.volume.is_in_sync(id)
+            || (planted_bugs::active(Bug::StaleTakesOver) && status.copy(id).was_in_sync);
+        if self.volume.is_loss_accepted(id) && is_able {
+            self.begin_epoch();
+            self.stand_alone();
+            self.next.copies.iter_mut().for_each(|copy| copy.was_in_sync = copy.id == id);
+        } else if is_able && is_whole && self.is_given_up() {
+            self.begin_epoch();
+        } else if !(is_able && has_reason && is_whole) {
+            if is_writer {
+                self.let_go();
+            }
+        } else if is_writer && !status.open {
+            self.fence_predecessor();
+        } else if is_writer && self.is_alone() {
+            self.open();
+        } else {
+            self.begin_epoch();
+        }
+    }
+
+    /// Whether a loss is accepted in this epoch, and nobody has gone on from the stale copy yet. That could happen at any later time,
+    /// so nobody writes in this epoch any more, and a copy in sync that returns first begins the next.
+    pub(super) fn is_given_up(&self) -> bool {
+        self.volume.spec.accepted_loss.is_some_and(|loss| loss.epoch == self.volume.status.epoch)
+    }
+
+    /// Whether the volume has to be open although no pod wants it.
+    pub(super) fn has_chores(&self) -> bool {
+        let (spec, status) = (&self.volume.spec, &self.volume.status);
+        let waits = |copy: &CopyOrder| {
+            !status.in_sync.contains(&copy.id)
+                && status.copy(copy.id).phase == Some(AllotmentPhase::Ready)
+                && !(self.is_away)(&copy.node_name)
+        };
+        // Without a file system to freeze, the own copy is copied out while the volume is closed.
+        let must_close =
+            self.snapshot_due(self.me.id).is_some() && self.volume.is_in_sync(self.me.id);
+        !spec.erase && !must_close && (status.bytes < spec.bytes || spec.members().any(waits))
+    }
+
+    fn is_vacant(&self) -> bool {
+        let (spec, status) = (&self.volume.spec, &self.volume.status);
+        let Some(writer) = self.volume.writer().filter(|it| it.id != self.me.id) else {
+            return true;
+        };
+        let is_replaced = writer.erase || spec.members().any(|it| status.copy(it.id).wanted);
+        (!status.serving || is_replaced) && (self.is_away)(&writer.node_name)
+    }
+
+    /// Whether no other copy counts on being written to.
+    fn is_alone(&self) -> bool {
+        let mut others = self.volume.spec.members().filter(|it| it.id != self.me.id);
+        !others.any(|it| self.counts(it.id)) || planted_bugs::active(Bug::OthersStayInSync)
+    }
+
+    fn begin_epoch(&mut self) {
+        self.let_go();
+        self.next.epoch = self.next.epoch.saturating_add(1);
+        (self.next.writer, self.next.serving) = (Some(self.me.id), self.is_wanted());
+    }
+
+    /// The copies in sync stay so: a predecessor that still runs cannot do without any of them.
+    fn let_go(&mut self) {
+        (self.next.writer, self.next.open, self.next.serving) = (None, false, false);
+        for copy in &mut self.next.copies {
+            (copy.offer, copy.lag.joining, copy.lag.bytes) = (None, false, None);
+        }
+    }
+
+    /// A disk that cannot be flushed shows here, while the others are still in sync.
+    fn fence_predecessor(&mut self) {
+        let is_fenced = self.keeper.file.fenced_in == Some(self.volume.status.epoch);
+        if is_fenced || planted_bugs::active(Bug::OpenUnfenced) {
+            self.next.open = true;
+            if !planted_bugs::active(Bug::OthersStayInSync) {
+                self.stand_alone();
+            }
+        } else {
+            self.do_or_yield(DiskOperation::Fence);
+        }
+    }
+
+    fn stand_alone(&mut self) {
+        let id = self.me.id;
+        for other in self.volume.status.in_sync.iter().filter(|other| **other != id) {
+            self.call_stale(*other);
+        }
+        self.next.in_sync = [id].into();
+        self.next.copy_mut(id).lag = CopyLag::default();
+    }
+
+    /// A commit that is pending could take the volume away again.
+    fn open(&mut self) {
+        if self.keeper.store.pending.is_none() && !self.yields_to_snapshot() {
+            let width = if planted_bugs::active(Bug::NoSlotsKept) { 1 } else { self.members() };
+            self.do_or_yield(DiskOperation::Open { own: self.me.id, width });
+        }
+    }
+
+    fn do_or_yield(&mut self, work: DiskOperation) {
+        match self.keeper.paused_until(&work) {
+            Some(until) => {
+                self.keeper.take_at = until;
+                self.let_go();
+            }
+            None => self.todo.works.push(work),
+        }
+    }
+
+    pub(super) fn members(&self) -> usize {
+        self.volume.spec.members().count()
+    }
+}

@@ -1,0 +1,114 @@
+//! A node on which the volume is open: whether it may go on, and what it does with the volume as a whole.
+
+use std::time::Duration;
+
+use podium_types::kinds::podium::replicated_volume::{CopyId, CopySnapshot, SnapshotPhase};
+
+use super::ReconcilePass;
+use crate::interface::{DiskOperation, OpenVolume, RaidMemberState};
+use crate::planted_bugs::{self, Bug};
+
+/// After a freeze that has led to nothing, pods write for this many times as long.
+const THAWED: u32 = 10;
+
+/// Whether the file system is frozen.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum FreezeState {
+    /// An earlier keeper may have left it so.
+    #[default]
+    Unknown,
+    None,
+    Since(Duration),
+}
+
+impl ReconcilePass<'_> {
+    pub(super) fn write(&mut self, open: &OpenVolume) {
+        let status = &self.volume.status;
+        let is_writer =
+            status.writer == Some(self.me.id) || planted_bugs::active(Bug::IgnoreSuccessor);
+        if !(is_writer && status.open) {
+            self.keeper.retreat("another node has taken it");
+        } else if self.is_given_up() {
+            self.keeper.retreat("its loss was accepted");
+        } else if self.volume.spec.erase {
+            self.keeper.retreat("it is being erased");
+        } else if self.must_stop_writes(open) {
+            self.keeper.retreat("fewer replicas are in sync than minInSyncCopies requires");
+        }
+        // What the kernel shows meanwhile says nothing.
+        let is_changing =
+            matches!(self.keeper.work(), Some(DiskOperation::Open { .. } | DiskOperation::Close));
+        if self.keeper.session.retreat.is_some() || is_changing {
+            return;
+        }
+        self.next.serving = self.is_wanted();
+        self.mount_when_redundant(open);
+        self.tend_legs(open);
+        self.take_snapshot(open);
+        if open.legs.values().all(|leg| leg.state == RaidMemberState::InSync) {
+            self.reshape(open);
+        }
+    }
+
+    /// What the kernel does only while all legs are well.
+    fn reshape(&mut self, open: &OpenVolume) {
+        let (spec, status) = (&self.volume.spec, &self.volume.status);
+        if open.width != self.width(open) {
+            self.todo.works.push(DiskOperation::SetWidth(self.width(open)));
+        }
+        let grown_to = self.keeper.session.grown_to;
+        let have_room = open.legs.keys().all(|id| status.copy(*id).bytes >= spec.bytes);
+        if grown_to > status.bytes {
+            self.next.bytes = grown_to;
+        } else if status.bytes < spec.bytes && have_room {
+            self.todo.works.push(DiskOperation::Grow(spec.bytes));
+        }
+        let is_wanted =
+            self.is_wanted() || self.keeper.session.mount.expects_retry(self.now.monotonic);
+        if (!is_wanted && !self.has_chores()) || self.yields_to_snapshot() {
+            self.todo.works.push(DiskOperation::Close);
+        }
+    }
+
+    /// Another's copy is detached while the file system is frozen; the own one is copied out while it is.
+    fn take_snapshot(&mut self, open: &OpenVolume) {
+        let (now, freeze) = (self.now.monotonic, self.keeper.timings.freeze);
+        let order = self.volume.spec.snapshot.as_ref();
+        let is_well = |id: CopyId| {
+            self.volume.is_in_sync(id)
+                && open.legs.get(&id).is_some_and(|leg| leg.state == RaidMemberState::InSync)
+        };
+        let due = order.filter(|it| self.snapshot_due(it.copy).is_some() && is_well(it.copy));
+        let (own, other) =
+            (due.filter(|it| it.copy == self.me.id), due.filter(|it| it.copy != self.me.id));
+        let other = other.filter(|it| {
+            self.count_others(it.copy, open, &[RaidMemberState::InSync]) >= self.required_replicas()
+        });
+        let is_leaving =
+            order.is_some_and(|it| self.is_detached(it.copy) && open.legs.contains_key(&it.copy));
+        match (self.keeper.session.frost, other) {
+            (FreezeState::Since(since), _) if now >= since.saturating_add(freeze) => {
+                self.keeper.session.freeze_at = now.saturating_add(freeze.saturating_mul(THAWED));
+                self.todo.works.insert(0, DiskOperation::Thaw);
+            }
+            (FreezeState::Since(_), Some(order)) => {
+                self.call_stale(order.copy);
+                let (name, phase) = (order.name.clone(), SnapshotPhase::Detached);
+                self.next.copy_mut(order.copy).snapshot =
+                    Some(CopySnapshot { name, phase, message: String::new() });
+            }
+            (FreezeState::Since(_), None) if is_leaving => {}
+            (FreezeState::Since(_) | FreezeState::Unknown, _) => {
+                self.todo.works.insert(0, DiskOperation::Thaw)
+            }
+            (FreezeState::None, Some(_)) if now >= self.keeper.session.freeze_at => {
+                self.todo.works.push(DiskOperation::Freeze);
+            }
+            (FreezeState::None, _) => {}
+        }
+        if let Some(order) = own.filter(|_| open.mounted) {
+            let block = self.volume.spec.block;
+            self.todo.works.push(DiskOperation::CopyOut { name: order.name.clone(), block });
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! What a writer does about each copy: rules 2 and 3 of the crate.
+//!
+//! ```text
+//!   in the record    stale ── invited ──► joining ──────────► in sync ──► stale
+//!   in the kernel                           └─ Join ─ InSync ──┘   Held ──┘  └─ GiveUp
+//!                                                                  │  ▲
+//!                                                 a new offer ─────┴──┴── Heal
+//! ```
+
+use std::time::Duration;
+
+use podium_types::kinds::podium::allotment::AllotmentPhase;
+use podium_types::kinds::podium::replicated_volume::{CopyId, CopyLag};
+
+use super::ReconcilePass;
+use crate::interface::{DiskOperation, IoHoldOperation, OpenVolume, RaidMember, RaidMemberState};
+use crate::planted_bugs::{self, Bug};
+
+/// A copy that fails again and again stalls the writer each time, so it waits twice as long each time, from this.
+const FIRST_WAIT: Duration = Duration::from_millis(250);
+/// To about a minute.
+const MOST_DOUBLINGS: u32 = 8;
+/// One that has not failed for this long begins anew.
+const FORGIVEN: Duration = Duration::from_secs(120);
+/// How often the record is told how far a copy is, if nothing else is to be told.
+const PROGRESS: Duration = Duration::from_secs(5);
+
+/// What a writer remembers of one copy.
+#[derive(Debug, Default)]
+pub(super) struct Peer {
+    hold: Option<IoHold>,
+    /// This keeper has called it joining, and has not tried its offer yet.
+    is_invited: bool,
+    /// It has had a leg, or was to have one, since it last failed.
+    is_tried: bool,
+    failures: u32,
+    failed_at: Duration,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct IoHold {
+    since: Duration,
+    /// What a failed flush has lost would not be written again.
+    is_for_the_disk: bool,
+    /// When the record was first seen to ask for a new offer, or to have one.
+    heals_since: Option<Duration>,
+}
+
+impl Peer {
+    /// For how long its gate has held. While it is being healed, it is connected before it lets go.
+    pub(super) fn watch(
+        &mut self,
+        leg: Option<&RaidMember>,
+        heals: bool,
+        now: Duration,
+    ) -> Option<Duration> {
+        self.is_tried |= leg.is_some();
+        let Some(leg) = leg.filter(|leg| leg.state == RaidMemberState::Held) else {
+            self.hold = None;
+            return None;
+        };
+        let new = IoHold { since: now, is_for_the_disk: false, heals_since: None };
+        let hold = self.hold.get_or_insert(new);
+        hold.is_for_the_disk |= leg.connected && !heals;
+        Some(now.saturating_sub(hold.since))
+    }
+
+    pub(super) fn begin_join(&mut self) {
+        (self.is_invited, self.is_tried) = (false, true);
+    }
+
+    /// Whether one that has no leg may be given one.
+    fn has_waited(&mut self, now: Duration) -> bool {
+        if std::mem::take(&mut self.is_tried) {
+            let before =
+                if now >= self.failed_at.saturating_add(FORGIVEN) { 0 } else { self.failures };
+            (self.failures, self.failed_at) =
+                (before.saturating_add(1).min(MOST_DOUBLINGS + 1), now);
+        }
+        let wait = FIRST_WAIT.saturating_mul(1 << self.failures.saturating_sub(1));
+        self.failures == 0 || now >= self.failed_at.saturating_add(wait)
+    }
+}
+
+impl ReconcilePass<'_> {
+    pub(super) fn tend_legs(&mut self, open: &OpenVolume) {
+        for (&id, leg) in &open.legs {
+            let is_in_sync = self.volume.status.in_sync.contains(&id);
+            let hasty = if is_in_sync { Bug::ReleaseBeforeCommit } else { Bug::ReleaseInDoubt };
+            let is_held = leg.state == RaidMemberState::Held;
+            // A leg that is being laid is taken away when that is over, unless it keeps it from being over.
+            let is_ripe = is_held || !self.is_being_joined(id);
+            if (!self.counts(id) && is_ripe) || (is_held && planted_bugs::active(hasty)) {
+                self.todo.gates.insert(0, IoHoldOperation::GiveUp(id));
+            }
+            match (self.counts(id), is_in_sync) {
+                (true, true) => self.keep_leg(id, leg, open),
+                (true, false) => self.follow_join(id, leg),
+                (false, _) => {}
+            }
+        }
+        let volume = self.volume;
+        for copy in volume.spec.members().filter(|it| !open.legs.contains_key(&it.id)) {
+            if !volume.status.in_sync.contains(&copy.id) {
+                self.bring_back(copy.id, open);
+            } else if !planted_bugs::active(Bug::OthersStayInSync) {
+                self.keeper.retreat("it was left half closed");
+            }
+        }
+    }
+
+    fn is_being_joined(&self, id: CopyId) -> bool {
+        matches!(self.keeper.work(), Some(DiskOperation::Join { leg, .. } | DiskOperation::Seed(leg)) if *leg == id)
+    }
+
+    /// The number of other replicas that stay in sync and whose leg is in one of these states.
+    pub(super) fn count_others(
+        &self,
+        id: CopyId,
+        open: &OpenVolume,
+        states: &[RaidMemberState],
+    ) -> usize {
+        let others = self.others_in_sync(id);
+        others
+            .iter()
+            .filter_map(|it| open.legs.get(it))
+            .filter(|leg| states.contains(&leg.state))
+            .count()
+    }
+
+    /// The leg of a copy in sync.
+    fn keep_leg(&mut self, id: CopyId, leg: &RaidMember, open: &OpenVolume) {
+        let hold = self.keeper.session.peers.get(&id).and_then(|peer| peer.hold);
+        let is_broken =
+            leg.state == RaidMemberState::Failed || hold.is_some_and(|it| it.is_for_the_disk);
+        // One that is only cut off is better than one that is broken, and no better than another that is cut off.
+        let enough: &[_] = if is_broken {
+            &[RaidMemberState::InSync, RaidMemberState::Held]
+        } else {
+            &[RaidMemberState::InSync]
+        };
+        // Dropping below the minimum kills the pods, so a lost connection gets the time to heal first.
+        let required = if is_broken { 1 } else { self.required_replicas() };
+        let is_spare = self.count_others(id, open, enough) >= required
+            || planted_bugs::active(Bug::LastCopyStale);
+        match hold {
+            _ if is_broken && is_spare => self.call_stale(id),
+            _ if leg.state == RaidMemberState::Failed => {
+                self.keeper.retreat("its last copy has failed")
+            }
+            Some(hold) if !is_broken => self.heal_or_call_stale(id, leg, hold, is_spare),
+            Some(_) | None => {}
+        }
+    }
+
+    fn heal_or_call_stale(
+        &mut self,
+        id: CopyId,
+        leg: &RaidMember,
+        mut hold: IoHold,
+        is_spare: bool,
+    ) {
+        let (timings, now) = (self.keeper.timings, self.now.monotonic);
+        let offer = self.volume.status.copy(id).offer.as_ref();
+        let is_spent = offer.is_some_and(|it| Some(&it.name) == leg.offer.as_ref());
+        if !is_spent {
+            hold.heals_since.get_or_insert(now);
+            self.keeper.session.peers.entry(id).or_default().hold = Some(hold);
+        }
+        let is_worth_it = match hold.heals_since {
+            Some(since) => now < since.saturating_add(timings.healing),
+            None => now >= hold.since.saturating_add(timings.long_hold),
+        };
+        if is_spare && !is_worth_it {
+            self.call_stale(id);
+        } else if is_spent {
+            self.next.copy_mut(id).offer = None;
+        } else {
+            self.todo.gates.extend(offer.map(|offer| IoHoldOperation::Heal(id, offer.clone())));
+        }
+    }
+
+    /// The leg of a copy that is joining.
+    fn follow_join(&mut self, id: CopyId, leg: &RaidMember) {
+        let is_due = self.now.monotonic >= self.keeper.store.committed_at.saturating_add(PROGRESS);
+        match leg.state {
+            RaidMemberState::Held => self.call_stale(id),
+            _ if self.is_being_joined(id) => {}
+            RaidMemberState::Failed => self.call_stale(id),
+            _ if id == self.me.id && self.seen.bytes.is_none() => self.call_stale(id),
+            RaidMemberState::Seeding { left_bytes } => {
+                self.todo.works.push(DiskOperation::Seed(id));
+                if is_due {
+                    self.next.copy_mut(id).lag.bytes = Some(left_bytes);
+                }
+            }
+            RaidMemberState::Syncing { left_bytes }
+                if !planted_bugs::active(Bug::InSyncTooSoon) =>
+            {
+                if is_due {
+                    self.next.copy_mut(id).lag.bytes = Some(left_bytes);
+                }
+            }
+            RaidMemberState::InSync | RaidMemberState::Syncing { .. } => {
+                self.next.in_sync.insert(id);
+                let copy = self.next.copy_mut(id);
+                (copy.was_in_sync, copy.lag) = (true, CopyLag::default());
+            }
+        }
+    }
+
+    /// A copy that is not in sync, and has no leg.
+    fn bring_back(&mut self, id: CopyId, open: &OpenVolume) {
+        if self.is_being_joined(id) || self.keeper.lanes.gate == Some(IoHoldOperation::GiveUp(id)) {
+            return;
+        }
+        let (said, is_own) = (self.volume.status.copy(id), id == self.me.id);
+        let offer = said.offer.clone().filter(|_| !is_own);
+        let is_there = if is_own { self.seen.bytes.is_some() } else { offer.is_some() };
+        let is_fit = is_there
+            && said.phase == Some(AllotmentPhase::Ready)
+            && said.bytes >= open.bytes
+            && !self.is_detached(id);
+        // With a slot for each copy, and none left over from one that has gone.
+        let has_slot =
+            open.width == self.width(open) && open.legs.keys().all(|it| self.counts(*it));
+        let peer = self.keeper.session.peers.entry(id).or_default();
+        if !said.lag.joining {
+            peer.is_invited = peer.has_waited(self.now.monotonic) && is_fit;
+            if peer.is_invited {
+                let lag = &mut self.next.copy_mut(id).lag;
+                (lag.joining, lag.mixed) = (true, true);
+            }
+        } else if !peer.is_invited || !is_fit {
+            self.call_stale(id);
+        } else if has_slot {
+            let whole = !said.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
+            self.todo.works.push(DiskOperation::Join { leg: id, offer, whole });
+        }
+    }
+
+    /// For how many copies there must be slots: the kernel forgets what has changed whenever all are filled.
+    pub(super) fn width(&self, open: &OpenVolume) -> usize {
+        let members = self.volume.spec.members();
+        if planted_bugs::active(Bug::NoSlotsKept) {
+            return members.filter(|it| self.counts(it.id)).count();
+        }
+        members.count() + open.legs.keys().filter(|id| !self.volume.spec.is_member(**id)).count()
+    }
+}

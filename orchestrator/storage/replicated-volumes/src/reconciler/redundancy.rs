@@ -1,0 +1,112 @@
+//! Redundancy checks on the primary: rule 6 of the crate.
+//!
+//! A volume opens with only the primary in sync, so its mount waits for the secondaries:
+//!
+//! | state of the volume | the mount waits |
+//! |---|---|
+//! | fewer replicas in sync than its minimum | without a limit |
+//! | first epoch, one replica in sync, another can rejoin | without a limit |
+//! | a replica can rejoin | for at most [`Timings::rejoin`](crate::Timings::rejoin) |
+
+use std::time::Duration;
+
+use podium_types::kinds::podium::allotment::AllotmentPhase;
+use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
+
+use super::ReconcilePass;
+use crate::interface::{DiskOperation, MountRequest, OpenVolume};
+use crate::planted_bugs::{self, Bug};
+
+/// How long a volume stays open after a mount request has timed out; the agent retries within half of this. Reopening would make
+/// the secondaries stale again, so a rejoin that outlasts one request would never lead to a mount.
+const LINGER: Duration = Duration::from_secs(60);
+
+/// Mount requests since the volume was opened.
+#[derive(Debug, Default)]
+pub(super) struct MountState {
+    was_mounted: bool,
+    /// The first and the latest time at which a request was held back.
+    waiting: Option<(Duration, Duration)>,
+}
+
+impl MountState {
+    pub(super) fn cancel(&mut self) {
+        self.waiting = None;
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    pub(super) fn expects_retry(&self, now: Duration) -> bool {
+        self.waiting.is_some_and(|(_, latest)| now < latest.saturating_add(LINGER))
+    }
+}
+
+/// The message for a pod whose mount is held back.
+pub(super) fn describe_wait(volume: &ReplicatedVolume) -> String {
+    let (in_sync, replicas) = (volume.in_sync().count(), volume.spec.replicas);
+    let state = format!("waiting for replicas: {in_sync} of {replicas} are in sync");
+    match volume.min_in_sync() {
+        1 => state,
+        minimum => format!("{state}, and minInSyncCopies is {minimum}"),
+    }
+}
+
+impl ReconcilePass<'_> {
+    /// The default minimum needs no check: md acknowledges nothing without a member.
+    pub(super) fn is_below_minimum(&self) -> bool {
+        self.volume.in_sync().count().max(1) < self.volume.min_in_sync()
+    }
+
+    /// Whether pods could write to too few replicas once the gates of the stale ones are released.
+    pub(super) fn must_stop_writes(&self, open: &OpenVolume) -> bool {
+        let is_writable = open.mounted || self.keeper.work() == Some(&DiskOperation::Mount);
+        is_writable && self.is_below_minimum() && !planted_bugs::active(Bug::WriteBelowMinimum)
+    }
+
+    /// The number of replicas that must stay in sync when the primary chooses to drop one.
+    pub(super) fn required_replicas(&self) -> usize {
+        if self.is_wanted() { self.volume.min_in_sync() } else { 1 }
+    }
+
+    pub(super) fn mount_when_redundant(&mut self, open: &OpenVolume) {
+        if open.mounted {
+            self.keeper.session.mount = MountState { was_mounted: true, waiting: None };
+        }
+        if !self.keeper.wishes(MountRequest::Mount) {
+            return;
+        }
+        let now = self.now.monotonic;
+        let since = self.keeper.session.mount.waiting.map_or(now, |(since, _)| since);
+        if self.is_below_minimum() || self.awaits_rejoin(since) {
+            self.keeper.session.mount.waiting = Some((since, now));
+        } else if self.volume.status.serving && self.keeper.store.pending.is_none() {
+            // A pending commit could still clear `serving`, which lets another node take the volume.
+            self.todo.works.push(DiskOperation::Mount);
+        }
+    }
+
+    fn awaits_rejoin(&self, since: Duration) -> bool {
+        let volume = self.volume;
+        let can_rejoin = |copy: &CopyOrder| {
+            let status = volume.status.copy(copy.id);
+            !volume.is_in_sync(copy.id)
+                && status.was_in_sync
+                && status.phase == Some(AllotmentPhase::Ready)
+                && !self.is_detached(copy.id)
+                && !(self.is_away)(&copy.node_name)
+        };
+        let is_new = volume.status.epoch == 1 && volume.in_sync().count() == 1;
+        !self.keeper.session.mount.was_mounted
+            && (is_new || self.now.monotonic < since.saturating_add(self.keeper.timings.rejoin))
+            && volume.spec.members().any(can_rejoin)
+    }
+
+    /// Whether the volume must be closed for a snapshot although pods wait for it. The primary's replica is read only while the
+    /// volume is mounted or closed, and a volume that cannot be mounted still needs its backups.
+    pub(super) fn yields_to_snapshot(&self) -> bool {
+        let id = self.me.id;
+        self.is_below_minimum() && self.volume.is_in_sync(id) && self.snapshot_due(id).is_some()
+    }
+}

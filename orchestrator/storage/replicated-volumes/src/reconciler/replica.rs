@@ -1,0 +1,178 @@
+//! What a node does for its own copy, whoever writes: it makes, enlarges, offers, copies out and erases the file, and says how it stands.
+
+use podium_types::kinds::podium::allotment::AllotmentPhase;
+use podium_types::kinds::podium::replicated_volume::{
+    CopyOffer, CopySnapshot, FIRST_COPY, SnapshotPhase,
+};
+
+use super::ReconcilePass;
+use crate::interface::{DiskOperation, MountRequest};
+use crate::planted_bugs::{self, Bug};
+
+impl ReconcilePass<'_> {
+    pub(super) fn keep_copy(&mut self) {
+        let (id, said) = (self.me.id, self.volume.status.copy(self.me.id));
+        if self.seen.open.is_none() {
+            self.show();
+        }
+        if !self.volume.spec.is_member(id) {
+            self.erase();
+        } else if matches!(said.phase, None | Some(AllotmentPhase::Refused)) {
+            self.make();
+        } else {
+            self.look_after();
+        }
+        self.reject_unsafe_snapshot();
+        self.tell_of_snapshot();
+        let wanted = self.keeper.wishes(MountRequest::Mount) && !self.volume.is_in_sync(id);
+        if (said.wanted, &said.message) != (wanted, &self.keeper.file.trouble) {
+            let copy = self.next.copy_mut(id);
+            (copy.wanted, copy.message) = (wanted, self.keeper.file.trouble.clone());
+        }
+    }
+
+    fn make(&mut self) {
+        let (spec, id) = (&self.volume.spec, self.me.id);
+        let Some(bytes) = self.keeper.file.sized_for.and(self.seen.bytes) else {
+            self.todo.works.push(DiskOperation::Make {
+                bytes: spec.bytes.max(self.volume.status.bytes),
+                block: spec.block,
+                disk: self.me.disk.clone(),
+                source: if id == FIRST_COPY { spec.source.clone() } else { String::new() },
+            });
+            if !self.keeper.file.trouble.is_empty() {
+                self.next.copy_mut(id).phase = Some(AllotmentPhase::Refused);
+            }
+            return;
+        };
+        let founds = self.volume.is_founder(id, bytes);
+        let copy = self.next.copy_mut(id);
+        (copy.phase, copy.bytes, copy.was_in_sync) = (Some(AllotmentPhase::Ready), bytes, founds);
+        if founds {
+            self.next.in_sync.insert(id);
+            self.next.bytes = bytes;
+        }
+    }
+
+    /// A file that is missing is not made again: it may be found, and what is marked as changed says nothing about a blank one.
+    fn look_after(&mut self) {
+        let (status, id) = (&self.volume.status, self.me.id);
+        let Some(bytes) = self.seen.bytes else {
+            self.next.copy_mut(id).phase = Some(AllotmentPhase::Lost);
+            let is_last = status.in_sync.contains(&id) && self.others_in_sync(id).is_empty();
+            if !is_last {
+                self.call_stale(id);
+            }
+            return;
+        };
+        self.next.copy_mut(id).phase = Some(AllotmentPhase::Ready);
+        let size = self.volume.spec.bytes.max(status.bytes);
+        // Until somebody has opened the volume, copies of one size are taken for equal, which an enlarged one is not.
+        if status.epoch == 0 || status.copy(id).bytes >= size {
+            return;
+        }
+        match self.keeper.file.sized_for >= Some(size) {
+            true => self.next.copy_mut(id).bytes = bytes,
+            false => self.todo.works.push(DiskOperation::Enlarge(size)),
+        }
+    }
+
+    fn erase(&mut self) {
+        let id = self.me.id;
+        if self.keeper.file.is_erased && self.seen.bytes.is_none() {
+            self.next.copy_mut(id).phase = Some(AllotmentPhase::Erased);
+        } else if self.volume.status.copy(id).phase != Some(AllotmentPhase::Erased) {
+            let is_free = match &self.seen.open {
+                Some(open) => !open.legs.contains_key(&id),
+                None => self.seen.offer.is_none(),
+            };
+            self.todo.works.extend(is_free.then_some(DiskOperation::Erase));
+        }
+    }
+
+    /// Offers the file while there is a writer to use it, and fences it otherwise.
+    fn show(&mut self) {
+        let (status, id) = (&self.volume.status, self.me.id);
+        let said = status.copy(id);
+        let copies_out = self.copies_out();
+        let is_as_left = !self.counts(id)
+            || said.boot == self.keeper.own.boot
+            || planted_bugs::active(Bug::OfferAfterReboot);
+        let offers = status.open
+            && self.volume.writer().is_some_and(|writer| writer.id != id)
+            && self.volume.spec.is_member(id)
+            && said.phase == Some(AllotmentPhase::Ready)
+            && self.seen.bytes.is_some()
+            && is_as_left
+            && copies_out.is_none();
+        if offers {
+            return self.offer();
+        }
+        let is_unfenced =
+            self.keeper.file.fenced_in.is_none() && !planted_bugs::active(Bug::OpenUnfenced);
+        let takes = status.writer == Some(id) && planted_bugs::active(Bug::OpenUnfenced);
+        if (is_unfenced || self.seen.offer.is_some()) && !takes {
+            self.todo.works.insert(0, DiskOperation::Fence);
+        } else {
+            self.todo.works.extend(copies_out);
+        }
+    }
+
+    fn offer(&mut self) {
+        let said = self.volume.status.copy(self.me.id).offer.as_ref().map(|it| &it.name);
+        let standing = self.seen.offer.as_ref();
+        if standing.is_some() && standing == said {
+            self.keeper.file.fresh_offer = None;
+            return;
+        }
+        // It may have been told, used and given up in a record that this node has not seen.
+        let told_on = self.keeper.file.fresh_offer;
+        let is_unused = told_on.is_some_and(|it| it.is_none_or(|it| it == self.revision));
+        let Some(name) = standing.filter(|_| is_unused) else {
+            return self.todo.works.push(DiskOperation::Offer);
+        };
+        let (own, copy) = (&self.keeper.own, self.next.copy_mut(self.me.id));
+        copy.offer = Some(CopyOffer { name: name.clone(), address: own.address.clone() });
+        copy.boot.clone_from(&own.boot);
+    }
+
+    /// The snapshot that is to be taken of the file here, while the volume is closed here: nobody is there to detach it, or has done so.
+    pub(super) fn copies_out(&self) -> Option<DiskOperation> {
+        let id = self.me.id;
+        let name = self.snapshot_due(id)?.to_owned();
+        let is_unattended =
+            self.volume.writer().is_none_or(|it| it.id == id || (self.is_away)(&it.node_name));
+        let is_whole = self.volume.is_in_sync(id) || planted_bugs::active(Bug::SnapshotOfStale);
+        (self.is_detached(id) || (is_whole && is_unattended))
+            .then_some(DiskOperation::CopyOut { name, block: self.volume.spec.block })
+    }
+
+    /// Fails a snapshot for which the primary will not detach this replica. The next attempt is ordered of the primary's.
+    fn reject_unsafe_snapshot(&mut self) {
+        let id = self.me.id;
+        let Some(name) = self.snapshot_due(id).map(str::to_owned) else { return };
+        if self.volume.is_in_sync(id)
+            && !self.volume.can_snapshot(id)
+            && self.copies_out().is_none()
+            && self.keeper.work().is_none()
+        {
+            let message =
+                "detaching this replica would leave fewer in sync than minInSyncCopies".to_owned();
+            self.keeper.file.snapshot =
+                Some(CopySnapshot { name, phase: SnapshotPhase::Failed, message });
+        }
+    }
+
+    fn tell_of_snapshot(&mut self) {
+        let id = self.me.id;
+        let order = self.volume.spec.snapshot.as_ref().filter(|order| order.copy == id);
+        let is_ordered = |name: &String| order.is_some_and(|order| order.name == *name);
+        let kept = &mut self.keeper.file.snapshot;
+        kept.take_if(|it| !is_ordered(&it.name));
+        let said = self.volume.status.copy(id).snapshot.as_ref();
+        let snapshot = kept.as_ref().or(said.filter(|it| is_ordered(&it.name)));
+        if snapshot != said {
+            self.next.copy_mut(id).snapshot = snapshot.cloned();
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! The canonical history: what each revision changed, and what each key held at each revision.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use podium_store::View;
+
+use super::{Violation, same_record, shown};
+
+/// One change of one key, as a watcher delivers it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyChange {
+    /// The key.
+    pub key: Arc<str>,
+    /// What it holds now; `None` when it was removed.
+    pub value: Option<Bytes>,
+}
+
+/// What a key held at some revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KeyState {
+    pub(crate) value: Bytes,
+    pub(crate) created: u64,
+    pub(crate) modified: u64,
+    pub(crate) version: u64,
+}
+
+/// What happened, revision by revision.
+#[derive(Default)]
+pub struct History {
+    /// Nothing is known of what was before this revision: a store that was founded anew began with it.
+    start: u64,
+    /// Those behind the start.
+    revisions: Vec<Vec<KeyChange>>,
+    transactions: u64,
+    keys: BTreeMap<Arc<str>, BTreeMap<u64, Option<KeyState>>>,
+    /// Where each unique value was put; values are unique to a transaction.
+    puts: BTreeMap<Bytes, u64>,
+    /// Told by a watcher that began behind the end, from a snapshot: they count once what lies between is known.
+    early: BTreeMap<u64, (String, Vec<KeyChange>)>,
+}
+
+impl History {
+    /// The last revision that is established.
+    #[must_use]
+    pub fn end(&self) -> u64 {
+        self.start + self.revisions.len() as u64
+    }
+
+    /// The revision with which the store began that there is now.
+    pub(crate) fn start(&self) -> u64 {
+        self.start
+    }
+
+    /// How many transactions were ever established.
+    #[must_use]
+    pub fn transactions(&self) -> u64 {
+        self.transactions
+    }
+
+    /// What a revision changed, in order.
+    #[must_use]
+    pub fn changes(&self, revision: u64) -> &[KeyChange] {
+        let index = revision.checked_sub(self.start + 1).map(|index| index as usize);
+        index.and_then(|index| self.revisions.get(index)).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn deliver(
+        &mut self,
+        who: &str,
+        revision: u64,
+        facts: Vec<KeyChange>,
+    ) -> Result<(), Violation> {
+        if revision <= self.start {
+            return Ok(());
+        }
+        if revision <= self.end() {
+            let known = self.changes(revision);
+            if known == facts {
+                return Ok(());
+            }
+            return Err(Violation::Contradiction {
+                revision,
+                who: who.to_owned(),
+                claimed: describe(&facts),
+                known: describe(known),
+            });
+        }
+        if revision != self.end() + 1 {
+            self.early.entry(revision).or_insert_with(|| (who.to_owned(), facts));
+            return Ok(());
+        }
+        let mut verdict = self.establish(revision, facts);
+        while let Some((_, facts)) = self.early.remove(&(self.end() + 1)) {
+            verdict = verdict.and(self.establish(self.end() + 1, facts));
+        }
+        verdict
+    }
+
+    /// Forgets what was behind a revision.
+    pub(super) fn cut(&mut self, revision: u64) {
+        self.revisions.truncate(revision.saturating_sub(self.start) as usize);
+        self.puts.retain(|_, put| *put <= revision);
+        drop(self.early.split_off(&(revision + 1)));
+        self.keys.retain(|_, versions| {
+            drop(versions.split_off(&(revision + 1)));
+            !versions.is_empty()
+        });
+    }
+
+    /// Goes on with what a survivor has, which had everything up to a revision: that must be there still, unless it was changed later.
+    pub(super) fn begin(&mut self, who: &str, view: &View, had: u64) -> Result<(), Violation> {
+        let differs = |(key, known): &(&Arc<str>, &KeyState)| {
+            let record = view.get(key).filter(|record| record.mod_revision.0 <= had);
+            record.is_some_and(|record| !same_record(record, known))
+        };
+        let verdict = match self.state(had).find(differs) {
+            None => Ok(()),
+            Some((key, known)) => Err(Violation::Contradiction {
+                revision: had,
+                who: who.to_owned(),
+                claimed: format!("{:?}", view.get(key)),
+                known: format!("{key} as {known:?}"),
+            }),
+        };
+        self.start = view.revision().0;
+        self.revisions.clear();
+        self.early.clear();
+        self.keys.clear();
+        for record in view.range("") {
+            let known = KeyState {
+                value: record.value.clone(),
+                created: record.create_revision.0,
+                modified: record.mod_revision.0,
+                version: record.version,
+            };
+            self.puts.insert(record.value.clone(), known.modified);
+            self.keys.entry(record.key.clone()).or_default().insert(known.modified, Some(known));
+        }
+        verdict
+    }
+
+    fn establish(&mut self, revision: u64, facts: Vec<KeyChange>) -> Result<(), Violation> {
+        let mut verdict = Ok(());
+        for fact in &facts {
+            if let Some(value) = &fact.value
+                && let Some(first) = self.puts.insert(value.clone(), revision)
+                && first != revision
+                && is_unique(value)
+            {
+                verdict = Err(Violation::Repeated { tag: shown(value), first, second: revision });
+            }
+            let before = self.at(&fact.key, revision - 1).cloned();
+            let known = fact.value.clone().map(|value| match before {
+                Some(before) => KeyState {
+                    value,
+                    created: before.created,
+                    modified: revision,
+                    version: before.version + 1,
+                },
+                None => KeyState { value, created: revision, modified: revision, version: 1 },
+            });
+            self.keys.entry(fact.key.clone()).or_default().insert(revision, known);
+        }
+        self.revisions.push(facts);
+        self.transactions += 1;
+        verdict
+    }
+
+    /// What `key` held at `revision`.
+    pub(crate) fn at(&self, key: &str, revision: u64) -> Option<&KeyState> {
+        as_of(self.keys.get(key)?, revision)
+    }
+
+    /// The revisions in `from..=to` at which `key` may have changed, plus `from` itself.
+    pub(crate) fn moments(&self, key: &str, from: u64, to: u64) -> Vec<u64> {
+        let from = from.max(self.start);
+        let mut moments = vec![from];
+        if let Some(versions) = self.keys.get(key) {
+            moments.extend(
+                versions
+                    .range((Bound::Excluded(from), Bound::Included(to.max(from))))
+                    .map(|(at, _)| *at),
+            );
+        }
+        moments
+    }
+
+    /// Every key that held something at `revision`, in order, with what it held.
+    pub(crate) fn state(&self, revision: u64) -> impl Iterator<Item = (&Arc<str>, &KeyState)> {
+        self.keys
+            .iter()
+            .filter_map(move |(key, versions)| as_of(versions, revision).map(|known| (key, known)))
+    }
+}
+
+fn as_of(versions: &BTreeMap<u64, Option<KeyState>>, revision: u64) -> Option<&KeyState> {
+    versions
+        .range((Bound::Unbounded, Bound::Included(revision)))
+        .next_back()
+        .and_then(|(_, known)| known.as_ref())
+}
+
+/// Values that the store's workload makes name their transaction and are put once; objects of the API may repeat.
+fn is_unique(value: &Bytes) -> bool {
+    value.starts_with(b"#")
+}
+
+pub(super) fn describe(facts: &[KeyChange]) -> String {
+    let parts: Vec<String> = facts
+        .iter()
+        .map(|fact| match &fact.value {
+            Some(value) => format!("{}={}", fact.key, shown(value)),
+            None => format!("{} removed", fact.key),
+        })
+        .collect();
+    if parts.is_empty() { "nothing".to_owned() } else { parts.join(", ") }
+}

@@ -1,0 +1,376 @@
+//! How long a lost machine is missed: the default timings of node lifecycle, in virtual time.
+//!
+//! A cluster with a Deployment runs without any other fault. Either machines lose power, and the time is taken until every
+//! pod they ran has a replacement that is bound to another node; or nodes are silent for a while on a network that loses
+//! messages, and then nobody may be evicted; or all is well and the leader has more to do than it can, and then nobody may even be
+//! called unreachable. How long nobody can write when the leader goes is in [`leader_stability`]; what becomes of a cluster that has lost most of
+//! its voters, in [`crate::recovery`].
+
+mod leader_stability;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use podium_api::User;
+use podium_controllers::node_lifecycle::taint;
+use podium_store::LogLimits;
+use podium_types::kind::resources;
+use serde_json::json;
+
+use crate::api_client::{ApiClient, Request};
+use crate::cluster::{Cluster, FIRST_CLIENT, Setup, WorkloadKind};
+use crate::consistency::Violation;
+use crate::executor::{self, Executor, Incarnation};
+use crate::heartbeat::name_of;
+use crate::invariants::{is_deleting, is_over, text};
+use crate::network::NetworkFaults;
+use crate::planted_bugs::PlantedBugs;
+use crate::recovery;
+use crate::run::set_running;
+use crate::runtime::{Sleep, spawn_in};
+use crate::users::Users;
+
+/// What the default timings promise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Guarantee {
+    /// Pods of a dead machine are bound elsewhere within five seconds.
+    Machine,
+    /// Within eight if the leader has died, alone or with another.
+    Leader,
+    /// Writes that a dead leader does not answer, another does: within a second, in 99 of 100 cases.
+    Succession,
+    /// The same within 50 ms, if the leader hands over.
+    HandOver,
+    /// Neither disks that stall for two seconds nor the loss of 30 % of the processors depose a leader.
+    Tenure,
+    /// Silences of two seconds, and the loss of every fifth message, evict nobody within a minute.
+    Silence,
+    /// A leader that has more to do than it can for half a minute hears everybody all the same.
+    Work,
+    /// When most voters are lost and one goes on, there is no second truth, whoever comes back.
+    Recovery,
+}
+
+impl Guarantee {
+    /// All of them.
+    pub const ALL: [Self; 8] = [
+        Self::Machine,
+        Self::Leader,
+        Self::Succession,
+        Self::HandOver,
+        Self::Tenure,
+        Self::Silence,
+        Self::Work,
+        Self::Recovery,
+    ];
+
+    /// How long it may take at most, if there is something to wait for.
+    #[must_use]
+    pub fn limit(self) -> Option<Duration> {
+        match self {
+            Self::Machine => Some(Duration::from_secs(5)),
+            Self::Leader => Some(Duration::from_secs(8)),
+            // An election that nobody won, and another.
+            Self::Succession | Self::HandOver => Some(Duration::from_secs(3)),
+            Self::Tenure | Self::Silence | Self::Work | Self::Recovery => None,
+        }
+    }
+
+    /// How long it may take in 99 of 100 cases, if that is less.
+    #[must_use]
+    pub fn usual_limit(self) -> Option<Duration> {
+        match self {
+            Self::Succession => Some(Duration::from_secs(1)),
+            Self::HandOver => Some(Duration::from_millis(50)),
+            Self::Machine
+            | Self::Leader
+            | Self::Tenure
+            | Self::Silence
+            | Self::Work
+            | Self::Recovery => None,
+        }
+    }
+
+    /// How long the leader's controllers work on one thing.
+    fn work(self) -> Duration {
+        match self {
+            Self::Machine | Self::Leader | Self::Silence => Duration::from_millis(1),
+            Self::Work => 2 * WRITES,
+            Self::Succession | Self::HandOver | Self::Tenure | Self::Recovery => Duration::ZERO,
+        }
+    }
+
+    /// The command that repeats the proof with one seed.
+    #[must_use]
+    pub fn repeat(self, seed: u64) -> String {
+        format!("make loss GUARANTEE={self} SEED={seed}")
+    }
+
+    /// Puts the guarantee to the proof with one seed, and says how long it took: until the last replacement was bound, a write was
+    /// answered, or a survivor went on; the length of the run where nothing is to happen.
+    ///
+    /// # Errors
+    /// What went wrong.
+    pub fn holds(self, seed: u64, mistakes: PlantedBugs) -> Result<Duration, Violation> {
+        let nodes = [3, 3, 5, 3, 3, 5, 3, 7][usize::try_from(seed % 8).unwrap_or(0)];
+        set_running(Some(self.repeat(seed)));
+        let took = match self {
+            Self::Succession | Self::HandOver | Self::Tenure => {
+                leader_stability::prove(seed, nodes, self, mistakes)
+            }
+            Self::Recovery => recovery::recover(seed, nodes, mistakes),
+            Self::Machine | Self::Leader | Self::Silence | Self::Work => {
+                lose(seed, nodes, self, mistakes)
+            }
+        };
+        set_running(None);
+        let took = took?;
+        match self.limit().filter(|limit| took > *limit) {
+            None => Ok(took),
+            Some(limit) => {
+                let what = format!("with {nodes} nodes it took {took:?}, longer than {limit:?}");
+                Err(Violation::Rule(what))
+            }
+        }
+    }
+}
+
+impl fmt::Display for Guarantee {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Machine => "machine",
+            Self::Leader => "leader",
+            Self::Succession => "succession",
+            Self::HandOver => "hand-over",
+            Self::Tenure => "tenure",
+            Self::Silence => "silence",
+            Self::Work => "work",
+            Self::Recovery => "recovery",
+        })
+    }
+}
+
+/// How long a cluster may take to start, or to replace what was lost.
+const PATIENCE: Duration = Duration::from_secs(120);
+const LOOK: Duration = Duration::from_millis(10);
+/// How long a node is silent at a time, and how long that goes on.
+const SILENCE: Duration = Duration::from_secs(2);
+const SILENCES: Duration = Duration::from_secs(60);
+/// How often somebody writes where the leader has too much to do, and how long that goes on: three times as long as it takes to
+/// call a node unreachable that nobody can tell of.
+const WRITES: Duration = Duration::from_millis(50);
+const OVERWORK: Duration = Duration::from_secs(32);
+
+/// Runs one seed with so many machines.
+fn lose(
+    seed: u64,
+    nodes: u16,
+    guarantee: Guarantee,
+    mistakes: PlantedBugs,
+) -> Result<Duration, Violation> {
+    let executor = Executor::new(seed);
+    let (cluster, result) = executor.block_on(async move {
+        mistakes.plant();
+        let setup = Setup {
+            load: WorkloadKind::Orchestrator,
+            mistakes,
+            log_limits: LogLimits::default(),
+            encrypts: false,
+            work: guarantee.work(),
+        };
+        let cluster = Cluster::new(nodes, setup);
+        let result = story(&cluster, guarantee).await;
+        (cluster, result)
+    });
+    let violation = cluster.ledger().violation().cloned();
+    drop(executor);
+    cluster.disband();
+    violation.map_or(result, Err)
+}
+
+async fn story(cluster: &Cluster, guarantee: Guarantee) -> Result<Duration, Violation> {
+    for node in cluster.numbers() {
+        cluster.boot(node);
+    }
+    for host in cluster.hosts().values() {
+        host.calm();
+    }
+    Users::new(cluster.clone()).prepare().await;
+    let replicas = 2 * cluster.numbers().len();
+    let access = ApiClient::new(cluster.clone(), FIRST_CLIENT + 2, User::admin());
+    let request =
+        Request::Create { resource: resources::DEPLOYMENTS, object: deployment(replicas) };
+    access.insist(request).await;
+    let ready = |cluster: &Cluster| serving(cluster) == replicas;
+    cluster.wait_until("all replicas are ready", PATIENCE, ready).await?;
+    Sleep::after(executor::with(|core| {
+        core.between(Duration::from_secs(5), Duration::from_secs(8))
+    }))
+    .await;
+    match guarantee {
+        Guarantee::Silence => endure(cluster).await,
+        Guarantee::Work => overwork(cluster, &access).await,
+        _ => replace(cluster, victims(cluster, guarantee), replicas).await,
+    }
+}
+
+/// A machine that does not lead; or the one that leads, and of five or more another one too.
+fn victims(cluster: &Cluster, guarantee: Guarantee) -> BTreeSet<u16> {
+    let leader = cluster.leader();
+    let mut others = cluster.numbers();
+    others.retain(|node| Some(*node) != leader);
+    let count = others.len() as u64;
+    let other = others[usize::try_from(executor::with(|core| core.below(count))).unwrap_or(0)];
+    if guarantee != Guarantee::Leader {
+        return [other].into();
+    }
+    leader.into_iter().chain((count >= 4).then_some(other)).collect()
+}
+
+async fn replace(
+    cluster: &Cluster,
+    victims: BTreeSet<u16>,
+    replicas: usize,
+) -> Result<Duration, Violation> {
+    let began = executor::with(|core| core.now());
+    let names: BTreeSet<String> = victims.iter().copied().map(name_of).collect();
+    for node in victims {
+        cluster.crash(node);
+    }
+    loop {
+        if let Some(violation) = cluster.ledger().violation() {
+            return Err(violation.clone());
+        }
+        let took = executor::with(|core| core.now()).saturating_sub(began);
+        if bound_elsewhere(cluster, &names) == replicas {
+            return Ok(took);
+        }
+        if took > PATIENCE {
+            let what = format!("pods of {names:?} are not replaced\n{}", cluster.describe());
+            return Err(Violation::Stuck(what));
+        }
+        Sleep::after(LOOK).await;
+    }
+}
+
+async fn endure(cluster: &Cluster) -> Result<Duration, Violation> {
+    let began = executor::with(|core| core.now());
+    let network = cluster.network().clone();
+    network.set_weather(NetworkFaults { lose_one_in: 5, ..NetworkFaults::default() });
+    loop {
+        let took = executor::with(|core| core.now()).saturating_sub(began);
+        if took >= SILENCES {
+            return Ok(took);
+        }
+        let numbers = cluster.numbers();
+        let (silent, frozen, pause) = executor::with(|core| {
+            let silent = usize::try_from(core.below(numbers.len() as u64)).unwrap_or(0);
+            let pause = core.between(Duration::from_secs(1), Duration::from_secs(9));
+            (numbers[silent], core.one_in(3), pause)
+        });
+        if frozen {
+            executor::with(|core| core.freeze(silent, SILENCE));
+        } else {
+            for other in numbers.into_iter().filter(|other| *other != silent) {
+                network.cut(silent, other);
+                network.cut(other, silent);
+            }
+        }
+        Sleep::after(SILENCE).await;
+        network.mend();
+        Sleep::after(pause).await;
+        nobody_was_evicted(cluster, silent)?;
+    }
+}
+
+/// Writes more than the leader's controllers get done, while everybody beats.
+async fn overwork(cluster: &Cluster, access: &ApiClient) -> Result<Duration, Violation> {
+    let began = executor::with(|core| core.now());
+    let mut count = 0;
+    loop {
+        let took = executor::with(|core| core.now()).saturating_sub(began);
+        if took >= OVERWORK {
+            return Ok(took);
+        }
+        let object = json!({
+            "apiVersion": "v1", "kind": "ConfigMap",
+            "metadata": {"name": format!("work-{count}"), "namespace": "default"},
+        });
+        count += 1;
+        let access = access.clone();
+        drop(spawn_in(Incarnation::HARNESS, async move {
+            access.call(Request::Create { resource: resources::CONFIG_MAPS, object }).await;
+        }));
+        Sleep::after(WRITES).await;
+        nobody_is_unreachable(cluster)?;
+    }
+}
+
+fn nobody_is_unreachable(cluster: &Cluster) -> Result<(), Violation> {
+    if let Some(violation) = cluster.ledger().violation() {
+        return Err(violation.clone());
+    }
+    let rules = cluster.rules();
+    let unreachable = rules
+        .of("nodes")
+        .find(|(_, node)| taints(node).any(|taint| taint["key"] == taint::UNREACHABLE));
+    match unreachable {
+        Some((key, _)) => Err(Violation::Rule(format!("{key} beats and was called unreachable"))),
+        None => Ok(()),
+    }
+}
+
+fn taints(node: &serde_json::Value) -> impl Iterator<Item = &serde_json::Value> {
+    node.pointer("/spec/taints").and_then(|taints| taints.as_array()).into_iter().flatten()
+}
+
+fn nobody_was_evicted(cluster: &Cluster, silent: u16) -> Result<(), Violation> {
+    if let Some(violation) = cluster.ledger().violation() {
+        return Err(violation.clone());
+    }
+    let rules = cluster.rules();
+    let expelled = rules
+        .of("nodes")
+        .find(|(_, node)| taints(node).any(|taint| taint["effect"] == "NoExecute"));
+    let deleted = rules.of("pods").find(|(_, pod)| is_deleting(pod));
+    match expelled.or(deleted) {
+        Some((key, _)) => {
+            Err(Violation::Rule(format!("{key} was given up; node {silent} was silent last")))
+        }
+        None => Ok(()),
+    }
+}
+
+fn deployment(replicas: usize) -> serde_json::Value {
+    json!({
+        "apiVersion": "apps/v1", "kind": "Deployment",
+        "metadata": {"name": "web", "namespace": "default"},
+        "spec": {
+            "replicas": replicas, "selector": {"matchLabels": {"app": "web"}},
+            "template": {
+                "metadata": {"labels": {"app": "web"}},
+                "spec": {"containers": [{"name": "main", "image": "image:1"}]},
+            },
+        },
+    })
+}
+
+fn serving(cluster: &Cluster) -> usize {
+    let rules = cluster.rules();
+    let ready = |pod: &serde_json::Value| {
+        let conditions = pod.pointer("/status/conditions").and_then(|it| it.as_array());
+        let mut conditions = conditions.into_iter().flatten();
+        conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    };
+    rules.of("pods").filter(|(_, pod)| !is_deleting(pod) && !is_over(pod) && ready(pod)).count()
+}
+
+fn bound_elsewhere(cluster: &Cluster, lost: &BTreeSet<String>) -> usize {
+    let rules = cluster.rules();
+    let bound = |pod: &serde_json::Value| {
+        let node = text(pod, "/spec/nodeName");
+        !node.is_empty() && !lost.contains(node)
+    };
+    rules.of("pods").filter(|(_, pod)| !is_deleting(pod) && !is_over(pod) && bound(pod)).count()
+}

@@ -1,0 +1,157 @@
+//! Heartbeats over the simulated network: the shipped `podium_controllers::node_health` says what is told and what it means.
+//!
+//! Every node beats to every other, because all of them vote here. A beat that arrives waits in the node's inbox until the
+//! node gets on with it, so that one which is frozen hears everything at once when it goes on, as it would from a socket.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use futures::future::{Either, select};
+use podium_controllers::node_health::{Heartbeat, PeerTracker, Timings};
+
+use crate::api_client::now_of;
+use crate::cluster::Cluster;
+use crate::executor::Incarnation;
+use crate::runtime::{Sleep, spawn_in};
+use crate::service_tables::ServiceTables;
+
+/// The name of a node's Node.
+pub(crate) fn name_of(node: u16) -> String {
+    format!("node-{node}")
+}
+
+/// What one life of a node hears. Clones are the same.
+#[derive(Clone, Default)]
+pub(crate) struct Heartbeats {
+    state: Arc<Mutex<State>>,
+    tables: ServiceTables,
+}
+
+#[derive(Default)]
+struct State {
+    inbox: VecDeque<HeartbeatMessage>,
+    inbox_waker: Option<Waker>,
+    /// Beats for the leader's driver, while there is one.
+    beats: VecDeque<Heartbeat>,
+    beats_waker: Option<Waker>,
+    listens: bool,
+}
+
+enum HeartbeatMessage {
+    /// With how far the sender's service table is.
+    Beat(Heartbeat, u64),
+    /// The answer of this node.
+    Answer(u16),
+}
+
+impl Heartbeats {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What the node sends connections to, and how far the others are with that.
+    pub(crate) fn tables(&self) -> &ServiceTables {
+        &self.tables
+    }
+
+    /// Keeps beats from now on for [`Heartbeats::next`].
+    pub(crate) fn begin_to_listen(&self) {
+        let mut state = self.state();
+        state.listens = true;
+        state.beats.clear();
+    }
+
+    /// The next beat.
+    pub(crate) async fn next(self) -> Heartbeat {
+        poll_fn(|context| self.poll_beat(context)).await
+    }
+
+    fn poll_beat(&self, context: &mut Context<'_>) -> Poll<Heartbeat> {
+        let mut state = self.state();
+        match state.beats.pop_front() {
+            Some(beat) => Poll::Ready(beat),
+            None => {
+                state.beats_waker = Some(context.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+
+    fn poll_arrival(&self, context: &mut Context<'_>) -> Poll<HeartbeatMessage> {
+        let mut state = self.state();
+        match state.inbox.pop_front() {
+            Some(arrival) => Poll::Ready(arrival),
+            None => {
+                state.inbox_waker = Some(context.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+
+    fn arrived(&self, arrival: HeartbeatMessage) {
+        let mut state = self.state();
+        state.inbox.push_back(arrival);
+        if let Some(waker) = state.inbox_waker.take() {
+            drop(state);
+            waker.wake();
+        }
+    }
+
+    fn pass_on(&self, beat: Heartbeat) {
+        let mut state = self.state();
+        if !state.listens {
+            return;
+        }
+        state.beats.push_back(beat);
+        if let Some(waker) = state.beats_waker.take() {
+            drop(state);
+            waker.wake();
+        }
+    }
+
+    /// Beats and hears, for as long as the life lasts.
+    pub(crate) async fn beat(self, cluster: Cluster, node: u16) {
+        let timings = Timings::default();
+        let mut hearing = PeerTracker::new(timings);
+        let me = name_of(node);
+        loop {
+            let beat = hearing.beat(&me, true, now_of(node).monotonic);
+            for to in cluster.numbers().into_iter().filter(|to| *to != node) {
+                send(&cluster, (node, to), beat.clone(), self.tables.programmed());
+            }
+            let mut pause = std::pin::pin!(Sleep::after(timings.beat));
+            while let Either::Left((arrival, _)) =
+                select(poll_fn(|context| self.poll_arrival(context)), &mut pause).await
+            {
+                let now = now_of(node).monotonic;
+                match arrival {
+                    HeartbeatMessage::Answer(from) => hearing.hear(&name_of(from), now),
+                    HeartbeatMessage::Beat(beat, programmed) => {
+                        hearing.hear(&beat.from, now);
+                        self.tables.told(&beat.from, programmed);
+                        self.pass_on(beat);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// One beat on its way, and the answer. What is on the wire belongs to nobody's life.
+fn send(cluster: &Cluster, (from, to): (u16, u16), beat: Heartbeat, programmed: u64) {
+    let cluster = cluster.clone();
+    drop(spawn_in(Incarnation::HARNESS, async move {
+        if !cluster.network().carries(from, to).await {
+            return;
+        }
+        let Some(there) = cluster.pulse(to) else { return };
+        there.arrived(HeartbeatMessage::Beat(beat, programmed));
+        if cluster.network().carries(to, from).await
+            && let Some(here) = cluster.pulse(from)
+        {
+            here.arrived(HeartbeatMessage::Answer(to));
+        }
+    }));
+}

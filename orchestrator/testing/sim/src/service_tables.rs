@@ -1,0 +1,207 @@
+//! Service tables of cardboard: the pods that a node would send new connections to, and how far the tables of the others are.
+//!
+//! A node follows EndpointSlices, and has each in its table a little later. How far it is goes with its beats
+//! ([`crate::heartbeat`]) to all others, as they all vote. When a pod that ends may be told so is decided by the shipped
+//! `podium_controllers::endpoint_draining`; the rule is that no living node has the pod in its table then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::FutureExt;
+use podium_controllers::endpoint_draining::{EndpointState, PodEndpoints, ProxyRevisions, is_dead};
+use podium_store::{Record, StoreHandle, View, Watch, WatchError};
+use podium_types::k8s::api::core::v1::{Node, Pod};
+use podium_types::kind::resources;
+use podium_types::{GroupResource, ObjectKey};
+use serde_json::Value;
+
+use crate::agent::drawn;
+use crate::cluster::{Cluster, SimStore};
+use crate::consistency::Violation;
+use crate::heartbeat::name_of;
+use crate::runtime::Sleep;
+
+/// How often a pod that ends looks whether it is out of all tables. Beats bring news less often.
+const LOOK: Duration = Duration::from_millis(50);
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The uids of the pods that each slice offers, and its revision.
+type SliceEndpoints = BTreeMap<Arc<str>, (u64, Arc<BTreeSet<String>>)>;
+
+/// One life's table, and what it knows of the others. Clones are the same.
+#[derive(Clone, Default)]
+pub(crate) struct ServiceTables(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    offered: SliceEndpoints,
+    programmed: u64,
+    tables: ProxyRevisions,
+    /// The nodes that are there, and are not taken for dead.
+    living: BTreeSet<String>,
+}
+
+impl ServiceTables {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How far this node's table is.
+    pub(crate) fn programmed(&self) -> u64 {
+        self.state().programmed
+    }
+
+    /// A node has said how far its table is.
+    pub(crate) fn told(&self, node: &str, revision: u64) {
+        self.state().tables.told(node, revision);
+    }
+
+    /// Keeps the table as the slices say, for as long as the life lasts.
+    pub(crate) async fn follow_slices(self, node: u16, store: SimStore) {
+        loop {
+            let Ok((view, mut watch)) = begin(&store, resources::ENDPOINT_SLICES).await else {
+                return;
+            };
+            let prefix = ObjectKey::prefix(&resources::ENDPOINT_SLICES, None);
+            let all = view.range(&prefix);
+            let mut wanted: SliceEndpoints =
+                all.map(|slice| (slice.key.clone(), offered_by(slice))).collect();
+            let end = loop {
+                let revision = watch.progress().0;
+                Sleep::after(drawn(1, 40)).await;
+                self.program(node, wanted.clone(), revision);
+                if let Err(end) = take(&mut watch, &mut wanted).await {
+                    break end;
+                }
+            };
+            if end == WatchError::Closed {
+                return;
+            }
+        }
+    }
+
+    fn program(&self, node: u16, offered: SliceEndpoints, revision: u64) {
+        let mut state = self.state();
+        state.offered = offered;
+        state.programmed = revision;
+        state.tables.told(&name_of(node), revision);
+    }
+
+    /// Learns which nodes there are, for as long as the life lasts. None is ever removed.
+    pub(crate) async fn follow_nodes(self, store: SimStore) {
+        loop {
+            let Ok((view, mut watch)) = begin(&store, resources::NODES).await else { return };
+            for node in view.range(&ObjectKey::prefix(&resources::NODES, None)) {
+                self.observe(node);
+            }
+            let end = loop {
+                match watch.next().await {
+                    Ok(event) => event.record.iter().for_each(|node| self.observe(node)),
+                    Err(end) => break end,
+                }
+            };
+            if end == WatchError::Closed {
+                return;
+            }
+        }
+    }
+
+    fn observe(&self, record: &Record) {
+        let Some(key) = ObjectKey::parse(&record.key) else { return };
+        let Ok(node) = serde_json::from_slice::<Node>(&record.value) else { return };
+        let mut state = self.state();
+        state.tables.observe(&key.name, Some(&node));
+        if is_dead(&node) {
+            state.living.remove(&key.name);
+        } else {
+            state.living.insert(key.name);
+        }
+    }
+
+    /// Returns when the pod may be told to end.
+    pub(crate) async fn withdrawn(&self, cluster: &Cluster, store: &SimStore, pod: &Pod) {
+        let (view, revision) = loop {
+            let view = store.local();
+            match offer(&view, pod) {
+                EndpointState::Absent => return,
+                EndpointState::Open => Sleep::after(LOOK).await,
+                EndpointState::Withdrawn(revision) => break (view, revision),
+            }
+        };
+        while self.state().tables.everywhere() < revision {
+            Sleep::after(LOOK).await;
+        }
+        self.judge(cluster, &view, pod.metadata.uid.as_deref().unwrap_or_default(), revision);
+    }
+
+    /// Accuses who still has the pod in its table as it was before this revision. A Service that was made since may offer it for a
+    /// moment, until the controller has looked again; and one that is deleted has promised nobody anything.
+    fn judge(&self, cluster: &Cluster, view: &View, pod: &str, withdrawn: u64) {
+        let living = self.state().living.clone();
+        for node in cluster.numbers().into_iter().filter(|node| living.contains(&name_of(*node))) {
+            let Some(pulse) = cluster.pulse(node) else { continue };
+            let old = pulse.tables().state().offered.iter().find_map(|(slice, (had, offered))| {
+                let is = view.get(slice).filter(|_| *had < withdrawn && offered.contains(pod))?;
+                Some(format!(
+                    "{slice} as of revision {had}, which is at {} by now",
+                    is.mod_revision.0
+                ))
+            });
+            if let Some(old) = old {
+                let what = format!(
+                    "pod {pod} is told to end as of revision {withdrawn}, and node {node} sends it connections by {old}"
+                );
+                cluster.ledger().accuse(Violation::Rule(what));
+            }
+        }
+    }
+}
+
+/// What the slices of this moment say of a pod.
+fn offer(view: &View, pod: &Pod) -> EndpointState {
+    let prefix = |resource| ObjectKey::prefix(&resource, pod.metadata.namespace.as_deref());
+    let mut offers = PodEndpoints::new(pod);
+    for slice in view.range(&prefix(resources::ENDPOINT_SLICES)) {
+        offers.observe(&slice.key, slice.mod_revision.0, Some(&slice.value));
+    }
+    offers.verdict(view.range(&prefix(resources::SERVICES)).map(|service| &*service.value))
+}
+
+/// All there is of a resource, and a watch of what follows. A replica that was just opened may be behind: then this waits.
+async fn begin(store: &SimStore, resource: GroupResource) -> Result<(View, Watch), WatchError> {
+    let prefix = ObjectKey::prefix(&resource, None);
+    loop {
+        if let Ok(view) = store.read().await
+            && let Ok(watch) = store.watch(&prefix, view.revision())
+        {
+            return Ok((view, watch));
+        }
+        if store.status().stopped.is_some() {
+            return Err(WatchError::Closed);
+        }
+        Sleep::after(RETRY).await;
+    }
+}
+
+/// Waits for changes, and takes in all that are there.
+async fn take(watch: &mut Watch, wanted: &mut SliceEndpoints) -> Result<(), WatchError> {
+    let mut next = Some(watch.next().await);
+    while let Some(event) = next {
+        let event = event?;
+        match &event.record {
+            Some(slice) => drop(wanted.insert(slice.key.clone(), offered_by(slice))),
+            None => drop(wanted.remove(&event.key)),
+        }
+        next = watch.next().now_or_never();
+    }
+    Ok(())
+}
+
+fn offered_by(record: &Record) -> (u64, Arc<BTreeSet<String>>) {
+    let slice: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+    let endpoints = slice["endpoints"].as_array().into_iter().flatten();
+    let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
+    let uid = |endpoint: &Value| Some(endpoint["targetRef"]["uid"].as_str()?.to_owned());
+    (record.mod_revision.0, Arc::new(ready.filter_map(uid).collect()))
+}

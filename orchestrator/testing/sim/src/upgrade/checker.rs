@@ -1,0 +1,166 @@
+//! The rules of an upgrade, held against the objects after every step.
+//!
+//! - No voter is told to go down while another is away for the same reason, and never more machines than may be away.
+//! - A version that has served nowhere is tried on one machine.
+//! - Nothing is cordoned whose pods cannot leave it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use podium_types::{ObjectKey, OsOrder, OsPhase, OsStatus, from_value};
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::consistency::Violation;
+use crate::executor;
+use crate::invariants::{Invariants, MEMORY, controller, number, text};
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct UpgradeChecker {
+    /// Since when a disruption budget lets no pod go.
+    shut: BTreeMap<ObjectKey, Duration>,
+    /// Since when a pod is where it is, by uid.
+    bound: BTreeMap<String, Duration>,
+    cordoned: BTreeSet<String>,
+    /// Machines that were told to boot what the object asks for, by its generation.
+    told: BTreeSet<(i64, String)>,
+}
+
+/// A machine, as its object has it.
+pub(super) struct Machine {
+    pub(super) name: String,
+    pub(super) votes: bool,
+    pub(super) order: OsOrder,
+    pub(super) status: OsStatus,
+}
+
+impl Machine {
+    /// All machines that have an order.
+    pub(super) fn all(rules: &Invariants) -> Vec<Self> {
+        let machine = |(key, machine): (&ObjectKey, &Value)| {
+            Some(Self {
+                name: key.name.clone(),
+                votes: machine.pointer("/status/voter") == Some(&Value::Bool(true)),
+                order: from_value(machine.pointer("/spec/os")?).ok()?,
+                status: from_value(machine.pointer("/status/os")?).ok()?,
+            })
+        };
+        rules.of("machines").filter_map(machine).collect()
+    }
+
+    /// Whether it was told to go down, and has not said how that went.
+    fn is_away(&self) -> bool {
+        let ends = [OsPhase::Running, OsPhase::FellBack, OsPhase::Refused];
+        let ended = self.status.generation == self.order.generation;
+        self.order.boot && !(ended && ends.contains(&self.status.phase))
+    }
+}
+
+/// Whether a node is cordoned for its upgrade.
+pub(super) fn is_cordoned(node: &Value) -> bool {
+    node.pointer("/spec/unschedulable") == Some(&Value::Bool(true))
+        && text(node, "/metadata/annotations/podium.dev~1cordoned-by") == "upgrade"
+}
+
+impl UpgradeChecker {
+    /// Holds what is there now against the rules.
+    pub(super) fn look(&mut self, cluster: &Cluster) -> Result<(), Violation> {
+        let rules = cluster.rules();
+        let verdict = absences(&rules).and_then(|()| self.proofs(&rules));
+        verdict.and_then(|()| self.cordons(&rules)).map_err(Violation::Rule)
+    }
+
+    fn proofs(&mut self, rules: &Invariants) -> Result<(), String> {
+        let Some((_, upgrade)) = rules.of("clusterupgrades").next() else { return Ok(()) };
+        let generation = number(upgrade, "/metadata/generation").unwrap_or_default();
+        let digest = text(upgrade, "/spec/image/digest");
+        let machines = Machine::all(rules);
+        let is_told = |machine: &&Machine| {
+            let OsOrder { boot, image, generation: of, .. } = &machine.order;
+            *boot && image.digest == digest && *of == generation
+        };
+        let told = machines.iter().filter(is_told).map(|it| (generation, it.name.clone()));
+        let before = std::mem::replace(&mut self.told, told.collect());
+        let serves = |machine: &Machine| {
+            machine.status.running.blessed && machine.status.running.digest == digest
+        };
+        match self.told.difference(&before).next() {
+            Some((_, name)) if self.told.len() > 1 && !machines.iter().any(serves) => {
+                let others = self.told.len() - 1;
+                Err(format!("{name} is to try a version that serves nowhere, as {others} did"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn cordons(&mut self, rules: &Invariants) -> Result<(), String> {
+        let now = executor::with(|core| core.now());
+        let shut = rules.of("poddisruptionbudgets").filter(|(_, budget)| {
+            number(budget, "/status/disruptionsAllowed").unwrap_or_default() == 0
+        });
+        keep(&mut self.shut, shut.map(|(key, _)| key.clone()), now);
+        let bound = rules.of("pods").filter(|(_, pod)| text(pod, "/status/phase") == "Running");
+        keep(&mut self.bound, bound.map(|(_, pod)| text(pod, "/metadata/uid").to_owned()), now);
+        let cordoned: BTreeSet<String> = rules
+            .of("nodes")
+            .filter(|(_, node)| is_cordoned(node))
+            .map(|(key, _)| key.name.clone())
+            .collect();
+        let before = std::mem::replace(&mut self.cordoned, cordoned);
+        for node in self.cordoned.difference(&before) {
+            if let Some(pod) = self.stuck_on(node, rules, now) {
+                return Err(format!("{node} was cordoned, and its pod {pod} may not leave it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// A pod of a node that has been there for a while and could not have been evicted in that time.
+    fn stuck_on<'a>(&self, node: &str, rules: &'a Invariants, now: Duration) -> Option<&'a str> {
+        let is_old = |since: Option<&Duration>| since.is_some_and(|since| *since + MEMORY < now);
+        let is_kept = |(key, pod): &(&ObjectKey, &Value)| {
+            let app = text(pod, "/metadata/labels/app");
+            let mut shut = self
+                .shut
+                .iter()
+                .filter(|(budget, _)| budget.namespace == key.namespace && budget.name == app);
+            shut.any(|(_, since)| is_old(Some(since)))
+        };
+        let mut pods = rules.of("pods").filter(|(_, pod)| {
+            let is_here = text(pod, "/spec/nodeName") == node && controller(pod).is_some();
+            is_here && is_old(self.bound.get(text(pod, "/metadata/uid")))
+        });
+        pods.find(is_kept).map(|(key, _)| key.name.as_str())
+    }
+}
+
+/// Notes since when each of these is there, and forgets the others.
+fn keep<K: Ord>(known: &mut BTreeMap<K, Duration>, there: impl Iterator<Item = K>, at: Duration) {
+    let mut before = std::mem::take(known);
+    known.extend(there.map(|key| {
+        let since = before.remove(&key).unwrap_or(at);
+        (key, since)
+    }));
+}
+
+fn absences(rules: &Invariants) -> Result<(), String> {
+    let Some((_, upgrade)) = rules.of("clusterupgrades").next() else { return Ok(()) };
+    let machines = Machine::all(rules);
+    let names = |some: &[&Machine]| {
+        some.iter().map(|machine| machine.name.as_str()).collect::<Vec<_>>().join(", ")
+    };
+    let away: Vec<&Machine> = machines.iter().filter(|machine| machine.is_away()).collect();
+    let voters: Vec<&Machine> = away.iter().copied().filter(|machine| machine.votes).collect();
+    if voters.len() > 1 {
+        return Err(format!("{} vote and are told to go down at once", names(&voters)));
+    }
+    let generation = number(upgrade, "/metadata/generation").unwrap_or_default();
+    let is_current = |machine: &&Machine| machine.order.generation == generation;
+    let away: Vec<&Machine> = away.into_iter().filter(is_current).collect();
+    let most = number(upgrade, "/spec/maxUnavailable").unwrap_or(1);
+    if i64::try_from(away.len()).unwrap_or(i64::MAX) > most {
+        return Err(format!("{} are told to go down, and {most} may", names(&away)));
+    }
+    Ok(())
+}

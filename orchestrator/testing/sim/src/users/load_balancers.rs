@@ -1,0 +1,43 @@
+//! A pool that is too small for all who want of it, and that changes under them.
+
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use serde_json::json;
+
+use super::Users;
+use crate::api_client::Request;
+use crate::executor;
+
+const POOL: &str = "lan";
+
+impl Users {
+    /// Makes the pool.
+    pub async fn make_pool(&self) {
+        let object = json!({
+            "apiVersion": "podium.dev/v1", "kind": "AddressPool",
+            "metadata": {"name": POOL}, "spec": {"addresses": [span()]},
+        });
+        self.access.insist(Request::Create { resource: resources::ADDRESS_POOLS, object }).await;
+    }
+
+    /// The pool gets other addresses, or a Service another type.
+    pub(super) async fn unbalance(&self, namespace: &str) {
+        let service = self.some(&resources::SERVICES, namespace);
+        let (key, spec) = match service.filter(|_| executor::with(|core| core.one_in(2))) {
+            Some((key, service)) if service["spec"]["type"] == "LoadBalancer" => {
+                (key, json!({"type": "NodePort"}))
+            }
+            Some((key, _)) => (key, json!({"type": "LoadBalancer"})),
+            None => {
+                (ObjectKey::new(resources::ADDRESS_POOLS, "", POOL), json!({"addresses": [span()]}))
+            }
+        };
+        self.access.call(Request::Patch { key, part: None, patch: json!({"spec": spec}) }).await;
+    }
+}
+
+/// Two or three addresses of the network that all nodes offer.
+fn span() -> String {
+    let (first, more) = executor::with(|core| (200 + core.below(3), 1 + core.below(2)));
+    format!("192.0.2.{first}-192.0.2.{}", first + more)
+}

@@ -1,0 +1,96 @@
+//! The rules of who votes, and what they are judged by: the members as their leader knows them, after every step.
+//!
+//! - There are never more than five voters, and never an even number of them.
+//! - Who gets a vote is a machine that may have one, and has the log.
+//! - Who reboots keeps its vote.
+
+use std::collections::BTreeSet;
+
+use podium_store::{MemberId, MembershipAdmin as _, MembershipSnapshot, StoreHandle as _};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+
+use super::{NODES, names};
+use crate::cluster::Cluster;
+use crate::consistency::Violation;
+use crate::heartbeat::name_of;
+use crate::invariants::text;
+use crate::network::adapter::node_of;
+
+const MOST: usize = 5;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct VoterChecker {
+    voters: BTreeSet<MemberId>,
+    /// Who is off and will be back in time.
+    pub(super) reboots: Option<u16>,
+}
+
+/// The members, as who leads them says.
+pub(super) fn roll(cluster: &Cluster) -> Option<MembershipSnapshot> {
+    cluster.store(cluster.leader()?)?.roll()
+}
+
+/// Whether a member runs and holds nearly all that there is. What its leader says of that is by the leader's clock, which is not the
+/// harness's.
+pub(super) fn follows(cluster: &Cluster, member: MemberId) -> bool {
+    let node = node_of(member);
+    let applied = |node| cluster.store(node).map_or(0, |store| store.status().applied_index);
+    cluster.member(node) == member
+        && cluster.leader().is_some_and(|leader| applied(node) + 100 >= applied(leader))
+        && cluster.store(node).is_some()
+}
+
+/// Whether an administrator says one of these words of a machine's vote.
+fn is_said(cluster: &Cluster, node: u16, words: &[&str]) -> bool {
+    let rules = cluster.rules();
+    let machine = rules.objects().get(&ObjectKey::new(resources::MACHINES, "", name_of(node)));
+    machine.is_some_and(|it| words.contains(&text(it, "/spec/voting")))
+}
+
+/// Whether a machine shall vote where there is a seat. A reserve does so only until there is such a machine.
+pub(super) fn may_vote(cluster: &Cluster, node: u16) -> bool {
+    is_said(cluster, node, &["Allowed", "Preferred"])
+}
+
+/// Whether a machine shall vote before others.
+pub(super) fn is_preferred(cluster: &Cluster, node: u16) -> bool {
+    is_said(cluster, node, &["Preferred"])
+}
+
+/// The machines that run and may vote.
+pub(super) fn able(cluster: &Cluster) -> Vec<u16> {
+    (1..=NODES).filter(|node| cluster.life(*node).is_some() && may_vote(cluster, *node)).collect()
+}
+
+impl VoterChecker {
+    /// Holds what is there now against the rules.
+    pub(super) fn look(&mut self, cluster: &Cluster) -> Result<(), Violation> {
+        let Some(roll) = roll(cluster) else { return Ok(()) };
+        let [voters] = roll.membership.voters.as_slice() else { return Ok(()) };
+        if *voters == self.voters {
+            return Ok(());
+        }
+        let before = std::mem::replace(&mut self.voters, voters.clone());
+        let broken = |what: String| Err(Violation::Rule(format!("{what}; {} vote", names(voters))));
+        if voters.len() > MOST || voters.len().is_multiple_of(2) {
+            return broken(format!("{} voters are no number for them", voters.len()));
+        }
+        let founding = before.is_empty();
+        for id in voters.difference(&before).filter(|_| !founding) {
+            let node = node_of(*id);
+            if !may_vote(cluster, node) && !is_said(cluster, node, &["Reserve"]) {
+                return broken(format!("{} got a vote and may have none", name_of(node)));
+            }
+            let has_nothing = |store: crate::cluster::SimStore| store.local().revision().0 == 0;
+            if cluster.store(node).is_some_and(has_nothing) {
+                return broken(format!("{} got a vote before it had the log", name_of(node)));
+            }
+        }
+        match before.difference(voters).find(|id| Some(node_of(**id)) == self.reboots) {
+            Some(id) => broken(format!("{} lost its vote by a reboot", names([id]))),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The machines, the time, and the node's loop around a keeper.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use podium_replicated_volumes::{
+    ClusterView, DiskOperation, Identity, IoHoldOperation, Record, StoreCall, Timings,
+    VolumeReconciler,
+};
+use podium_types::Now;
+
+use crate::Report;
+use crate::agent::Agent;
+use crate::disk::File;
+use crate::faults::{ActiveFaults, Fault, KernelDefect};
+use crate::invariants::Invariants;
+use crate::raid::{Array, Packet};
+use crate::rng::Rng;
+use crate::store::Store;
+
+/// Milliseconds.
+pub(crate) type Time = u64;
+/// A machine, by its place in [`NAMES`].
+pub(crate) type Node = usize;
+
+/// One more than a volume has copies, so that they can move.
+pub(crate) const NAMES: [&str; 4] = ["n0", "n1", "n2", "n3"];
+
+/// How often kernel and pod of a machine do something by themselves.
+const TICK: Time = 250;
+
+/// See the module.
+pub(crate) struct Simulation {
+    pub(crate) now: Time,
+    pub(crate) dice: Rng,
+    events: BTreeMap<(Time, u64), (Node, Event)>,
+    /// The last number that was given to anything.
+    numbers: u64,
+    pub(crate) machines: [Machine; NAMES.len()],
+    pub(crate) store: Store,
+    /// Where the pod should run.
+    pub(crate) placed: Option<Node>,
+    pub(crate) promises: Invariants,
+    pub(crate) flaw: Option<KernelDefect>,
+    pub(crate) is_traced: bool,
+    pub(crate) report: Report,
+}
+
+#[derive(Default)]
+pub(crate) struct Machine {
+    pub(crate) boot: u64,
+    /// The program `node`, while it runs.
+    pub(crate) process: Option<Process>,
+    pub(crate) file: Option<File>,
+    pub(crate) offer: Option<u64>,
+    pub(crate) array: Option<Array>,
+    pub(crate) agent: Agent,
+    pub(crate) harms: ActiveFaults,
+}
+
+#[derive(Default)]
+pub(crate) struct Process {
+    pub(crate) id: u64,
+    pub(crate) keeper: Option<VolumeReconciler>,
+    /// The call that it waits for.
+    pub(crate) call: Option<u64>,
+    pub(crate) is_working: bool,
+    look_at: Time,
+}
+
+pub(crate) enum Event {
+    Tick,
+    /// For the process of this id, if it still runs.
+    Process(u64, Message),
+    /// A call of a process reaches the store.
+    Call {
+        process: u64,
+        number: u64,
+        call: StoreCall,
+    },
+    /// The node's part of the state gets this.
+    Hear(Record),
+    Request(Packet),
+    /// With what was read; nothing if the disk has failed.
+    Reply(Packet, Option<u64>),
+    Mend(Fault),
+}
+
+pub(crate) enum Message {
+    Look,
+    /// To the call of this number; nothing if it is given up.
+    Answer(u64, Option<Option<Record>>),
+    Work(DiskOperation),
+    /// The second half of [`DiskOperation::Close`].
+    TakeDown,
+    Worked(Result<(), String>),
+    Gate(IoHoldOperation),
+    GateWorked(bool),
+}
+
+impl Simulation {
+    /// With a volume that has just been ordered, in so many copies or as the seed likes.
+    pub(crate) fn new(seed: u64, copies: Option<u32>) -> Self {
+        let mut world = Self {
+            now: 0,
+            dice: Rng(seed),
+            events: BTreeMap::new(),
+            numbers: 0,
+            machines: Default::default(),
+            store: Store::default(),
+            placed: None,
+            promises: Invariants::default(),
+            flaw: None,
+            is_traced: false,
+            report: Report::default(),
+        };
+        world.order_volume(copies);
+        for node in 0..NAMES.len() {
+            world.start_process(node);
+            let phase = world.dice.within(0..TICK);
+            world.after(phase, node, Event::Tick);
+        }
+        world
+    }
+
+    pub(crate) fn number(&mut self) -> u64 {
+        self.numbers += 1;
+        self.numbers
+    }
+
+    pub(crate) fn after(&mut self, delay: Time, node: Node, event: Event) {
+        let key = (self.now + delay, self.number());
+        self.events.insert(key, (node, event));
+    }
+
+    /// Tells the node's process something, if that is still the same then.
+    pub(crate) fn tell(&mut self, delay: Time, node: Node, message: Message) {
+        if let Some(process) = &self.machines[node].process {
+            self.after(delay, node, Event::Process(process.id, message));
+        }
+    }
+
+    /// Mostly within `usual`; in troubled times now and then far longer.
+    pub(crate) fn delay(&mut self, usual: Time) -> Time {
+        let is_slow = self.store.is_moody && self.dice.one_in(25);
+        self.dice.within(1..if is_slow { 3_000 } else { usual })
+    }
+
+    pub(crate) fn count(&mut self, what: &'static str) {
+        *self.report.counts.entry(what).or_default() += 1;
+    }
+
+    pub(crate) fn trace(&mut self, node: Node, what: impl FnOnce() -> String) {
+        if self.is_traced {
+            self.report.trace.push(format!("{:>7} {} {}", self.now, NAMES[node], what()));
+        }
+    }
+
+    /// Goes on until `holds`, for so long at most, and says whether it does. Nothing goes on after a violation.
+    pub(crate) fn until(&mut self, limit: Time, holds: impl Fn(&Self) -> bool) -> bool {
+        let end = self.now + limit;
+        while self.report.violation.is_none() && !holds(self) {
+            let Some(next) = self.events.first_entry().filter(|it| it.key().0 <= end) else {
+                self.now = end;
+                return false;
+            };
+            let ((at, _), (node, event)) = next.remove_entry();
+            self.now = at;
+            self.happen(node, event);
+        }
+        self.report.violation.is_none()
+    }
+
+    pub(crate) fn pass(&mut self, time: Time) {
+        self.until(time, |_| false);
+    }
+
+    fn happen(&mut self, node: Node, event: Event) {
+        let paused_for = self.machines[node].harms.paused_until.saturating_sub(self.now);
+        match event {
+            Event::Call { process, number, call } => self.serve_call(node, process, number, call),
+            Event::Mend(fault) => self.mend(node, fault),
+            event if paused_for > 0 => self.after(paused_for, node, event),
+            Event::Tick => {
+                self.after(TICK, node, Event::Tick);
+                self.tick_array(node);
+                self.tick_agent(node);
+            }
+            Event::Process(id, message) => {
+                if self.machines[node].process.as_ref().is_some_and(|it| it.id == id) {
+                    self.receive(node, message);
+                }
+            }
+            Event::Hear(record) => self.hear(node, record),
+            Event::Request(packet) => self.serve_request(node, packet),
+            Event::Reply(packet, value) => self.take_reply(node, packet, value),
+        }
+    }
+
+    /// Its part of the state may be older than what its predecessor knew.
+    pub(crate) fn start_process(&mut self, node: Node) {
+        let id = self.number();
+        self.machines[node].process = Some(Process { id, ..Process::default() });
+        self.machines[node].agent.call = None;
+        self.keeper(node);
+        self.look(node);
+        self.catch_up(node);
+    }
+
+    /// The keeper of a process that runs; a new one if it has none.
+    pub(crate) fn keeper(&mut self, node: Node) -> Option<&mut VolumeReconciler> {
+        let Machine { process, boot, .. } = &mut self.machines[node];
+        Some(process.as_mut()?.keeper.get_or_insert_with(|| {
+            let (name, boot) = (NAMES[node].to_owned(), boot.to_string());
+            VolumeReconciler::new(
+                Identity { node: name.clone(), boot, address: name },
+                Timings::default(),
+            )
+        }))
+    }
+
+    fn receive(&mut self, node: Node, message: Message) {
+        let now = Duration::from_millis(self.now);
+        let Some(process) = &mut self.machines[node].process else { return };
+        let Some(keeper) = &mut process.keeper else { return };
+        match message {
+            Message::Look if process.look_at > self.now => return,
+            Message::Look => {}
+            Message::Answer(number, _) if process.call != Some(number) => return,
+            Message::Answer(_, answer) => {
+                process.call = None;
+                match answer {
+                    Some(record) => keeper.answered(record, now),
+                    None => keeper.unanswered(now),
+                }
+            }
+            Message::Work(work) => return self.work(node, work),
+            Message::TakeDown => return self.take_down(node),
+            Message::Gate(work) => return self.work_on_gate(node, work),
+            Message::Worked(outcome) => {
+                process.is_working = false;
+                keeper.worked(outcome, now);
+            }
+            Message::GateWorked(is_done) => keeper.gate_worked(is_done, now),
+        }
+        self.look(node);
+    }
+
+    /// Observes, plans, and begins what is planned.
+    pub(crate) fn look(&mut self, node: Node) {
+        let (seen, away) = (self.observe(node), self.away());
+        let is_away = |name: &str| NAMES.iter().zip(away).any(|(it, is)| is && *it == name);
+        let is_cut_off = self.is_cut_off(node);
+        let around = ClusterView { is_cut_off: &|| is_cut_off, is_away: &is_away };
+        let now = Now { monotonic: Duration::from_millis(self.now), wall: Default::default() };
+        let Some(process) = &mut self.machines[node].process else { return };
+        let Some(keeper) = &mut process.keeper else { return };
+        let (plan, answer) = (keeper.plan(&seen, around, now), keeper.answer());
+        let pause = plan.pause.as_millis() as Time;
+        process.look_at = self.now + pause;
+        process.is_working |= plan.work.is_some();
+        if keeper.is_done() {
+            process.keeper = None;
+        }
+        self.tell(pause, node, Message::Look);
+        if let Some(call) = plan.call {
+            self.call(node, call);
+        }
+        if let Some(work) = plan.work {
+            self.trace(node, || format!("begins {work:?}"));
+            let delay = self.delay(30);
+            self.tell(delay, node, Message::Work(work));
+        }
+        if let Some(work) = plan.gate {
+            self.trace(node, || format!("begins {work:?}"));
+            let delay = self.delay(20);
+            self.tell(delay, node, Message::Gate(work));
+        }
+        if let Some(answer) = answer {
+            self.answer_agent(node, answer.is_ok());
+        }
+    }
+}

@@ -1,0 +1,325 @@
+//! One fault at a time, at the default timings: what happens, and how soon.
+
+use podium_types::kinds::podium::replicated_volume::{
+    AcceptedLoss, ReplicatedVolumeSpec, ReplicatedVolumeStatus, SnapshotPhase, transition,
+};
+
+use crate::faults::Fault;
+use crate::simulation::{Node, Simulation, Time};
+
+const FOR_GOOD: Time = 10_000_000;
+
+/// Tells a story for some seeds, each from a whole volume whose pod writes on node 0. Copy 1 is there, copy 2 on node 1.
+fn story(copies: u32, tell: impl Fn(&mut Simulation)) {
+    for seed in 1..=20 {
+        let mut world = Simulation::new(seed, Some(copies));
+        world.is_traced = true;
+        within(&mut world, 5_000, Simulation::is_whole);
+        let time = world.dice.within(2_000..4_000);
+        world.pass(time);
+        world.report.counts.clear();
+        tell(&mut world);
+        assert_eq!(world.report.violation, None, "{}", world.report.trace.join("\n"));
+    }
+}
+
+#[track_caller]
+fn within(world: &mut Simulation, limit: Time, holds: impl Fn(&Simulation) -> bool) {
+    let held = world.until(limit, holds);
+    assert!(
+        held,
+        "{}\n{:?} at {}",
+        world.report.trace.join("\n"),
+        world.report.violation,
+        world.now
+    );
+}
+
+#[track_caller]
+fn flushes_within(world: &mut Simulation, limit: Time) {
+    let before = count(world, "flushes");
+    within(world, limit, |it| count(it, "flushes") > before);
+}
+
+fn count(world: &Simulation, what: &str) -> u64 {
+    world.report.counts.get(what).copied().unwrap_or_default()
+}
+
+fn runs_on(node: Node) -> impl Fn(&Simulation) -> bool {
+    move |world| world.machines[node].agent.has_pod
+}
+
+#[test]
+fn a_dead_writers_volume_is_open_elsewhere_a_second_after_it_is_asked_for() {
+    story(2, |world| {
+        world.harm(0, Fault::PowerCut, FOR_GOOD);
+        world.pass(5_000);
+        world.placed = Some(1);
+        within(world, 1_000, runs_on(1));
+        flushes_within(world, 5_000);
+    });
+}
+
+#[test]
+fn a_copy_that_hangs_stalls_the_writer_for_two_seconds() {
+    story(3, |world| {
+        world.harm(1, Fault::Pause, 20_000);
+        within(world, 2_400, |it| count(it, "legs given up") == 1);
+        flushes_within(world, 5_000);
+        within(world, 25_000, Simulation::is_whole);
+        assert_eq!((count(world, "pods killed"), count(world, "whole resyncs")), (0, 0));
+    });
+}
+
+#[test]
+fn a_short_cut_that_the_store_has_missed_is_healed_without_a_resync() {
+    story(3, |world| {
+        world.harm(0, Fault::Overlay, 7_000);
+        world.harm(0, Fault::NoQuorum, 7_000);
+        world.pass(7_000);
+        flushes_within(world, 5_000);
+        let counts = ["heals", "partial resyncs", "pods killed"].map(|it| count(world, it));
+        assert_eq!(counts, [2, 0, 0]);
+    });
+}
+
+#[test]
+fn a_writer_that_is_cut_off_kills_its_pod_and_returns_as_a_copy() {
+    story(2, |world| {
+        world.harm(0, Fault::Cable, 30_000);
+        world.placed = Some(1);
+        within(world, 3_800, |it| !runs_on(0)(it));
+        within(world, 1_000, |it| it.machines[0].array.is_none());
+        within(world, 30_000, Simulation::is_whole);
+    });
+}
+
+#[test]
+fn a_node_that_only_misses_the_voters_kills_nobody() {
+    story(2, |world| {
+        world.harm(0, Fault::Deaf, 60_000);
+        world.pass(50_000);
+        flushes_within(world, 5_000);
+        assert_eq!(count(world, "pods killed"), 0);
+    });
+}
+
+#[test]
+fn without_a_quorum_a_healthy_volume_runs_and_a_failure_freezes_it() {
+    story(2, |world| {
+        world.harm(0, Fault::NoQuorum, 70_000);
+        world.pass(30_000);
+        world.harm(0, Fault::NodeKilled, 1_000);
+        world.harm(1, Fault::NodeKilled, 1_000);
+        world.pass(30_000);
+        flushes_within(world, 5_000);
+        assert_eq!(count(world, "pods killed"), 0);
+        world.harm(1, Fault::PowerCut, FOR_GOOD);
+        world.pass(100);
+        let flushes = count(world, "flushes");
+        world.pass(9_000);
+        assert_eq!(count(world, "flushes"), flushes);
+    });
+}
+
+#[test]
+fn when_both_machines_lose_power_either_may_go_on_alone() {
+    for survivor in [0, 1] {
+        story(2, |world| {
+            world.harm(survivor, Fault::PowerCut, 20_000);
+            world.harm(1 - survivor, Fault::PowerCut, FOR_GOOD);
+            world.placed = None;
+            world.pass(40_000);
+            world.placed = Some(survivor);
+            within(world, 1_000, runs_on(survivor));
+        });
+    }
+}
+
+#[test]
+fn the_pod_outlives_the_writers_own_disk() {
+    story(2, |world| {
+        world.harm(0, Fault::BadDisk, 30_000);
+        within(world, 5_000, |it| !it.store.volume().is_in_sync(1));
+        flushes_within(world, 5_000);
+        within(world, 100_000, Simulation::is_whole);
+        assert_eq!((count(world, "pods killed"), count(world, "heals")), (0, 0));
+    });
+}
+
+#[test]
+fn a_stale_copy_stays_closed_until_the_loss_is_accepted() {
+    story(2, |world| {
+        world.harm(1, Fault::PowerCut, 10_000);
+        world.pass(9_000);
+        world.harm(0, Fault::PowerCut, FOR_GOOD);
+        world.placed = Some(1);
+        assert!(!world.until(60_000, |it| it.machines[1].array.is_some()));
+        let loss = AcceptedLoss { copy: 2, epoch: world.store.volume().status.epoch };
+        world.order(|spec| spec.accepted_loss = Some(loss));
+        within(world, 2_000, runs_on(1));
+    });
+}
+
+#[test]
+fn an_accepted_loss_is_void_once_a_copy_in_sync_has_returned() {
+    for fault in [Fault::PowerCut, Fault::Cable] {
+        story(2, |world| {
+            world.harm(1, Fault::PowerCut, 40_000);
+            world.pass(5_000);
+            world.harm(0, fault, 10_000);
+            let loss = AcceptedLoss { copy: 2, epoch: world.store.volume().status.epoch };
+            world.order(|spec| spec.accepted_loss = Some(loss));
+            within(world, 45_000, Simulation::is_whole);
+            assert_eq!(count(world, "losses accepted"), 0);
+        });
+    }
+}
+
+#[test]
+fn a_volume_is_handed_over_between_living_nodes_and_kills_nobody() {
+    story(3, |world| {
+        world.placed = None;
+        within(world, 2_000, Simulation::is_whole);
+        world.placed = Some(2);
+        within(world, 5_000, runs_on(2));
+        assert!(world.is_whole(), "the pod starts with all replicas in sync");
+        assert_eq!((count(world, "pods killed"), count(world, "whole resyncs")), (0, 0));
+    });
+}
+
+#[test]
+fn a_volume_without_a_pod_is_moved_and_grown_and_closed_again() {
+    story(2, |world| {
+        world.placed = None;
+        world.order_copy();
+        world.order(|spec| spec.bytes += 1);
+        within(world, 10_000, Simulation::is_whole);
+        world.order_erasure(1);
+        within(world, 2_000, |it| it.observe(0).bytes.is_none());
+    });
+}
+
+#[test]
+fn a_snapshot_takes_a_copy_away_for_a_moment_and_the_pod_goes_on() {
+    story(2, |world| {
+        world.order_snapshot(2);
+        within(world, 500, |it| count(it, "legs given up") == 1);
+        within(world, 500, |it| it.machines[0].array.iter().all(|it| !it.is_frozen));
+        within(world, 1_000, |it| count(it, "snapshots") == 1);
+        world.order(|spec| spec.snapshot = None);
+        within(world, 5_000, Simulation::is_whole);
+    });
+}
+
+#[test]
+fn the_api_lets_a_node_with_a_stale_copy_do_no_harm() {
+    story(3, |world| {
+        world.harm(1, Fault::PowerCut, FOR_GOOD);
+        world.pass(5_000);
+        let old = world.store.volume();
+        let forgeries: [fn(&mut ReplicatedVolumeStatus); 9] = [
+            |it| (it.epoch, it.writer, it.open) = (it.epoch + 1, Some(2), false),
+            |it| it.writer = Some(2),
+            |it| (it.writer, it.open) = (None, false),
+            |it| _ = it.in_sync.insert(2),
+            |it| _ = it.in_sync.remove(&3),
+            |it| it.copy_mut(2).lag.joining = true,
+            |it| it.copy_mut(3).offer = None,
+            |it| it.copy_mut(3).phase = None,
+            |it| it.bytes += 1,
+        ];
+        for (at, forge) in forgeries.into_iter().enumerate() {
+            let mut forged = old.status.clone();
+            forge(&mut forged);
+            assert!(transition::check_record(old, "n1", &forged).is_err(), "forgery {at}");
+        }
+        assert!(transition::check_record(old, "n3", &old.status).is_err());
+        assert_eq!(transition::check_record(old, "n1", &old.status), Ok(()));
+    });
+}
+
+#[test]
+fn the_api_lets_no_order_give_up_the_last_copy_in_sync_or_use_a_number_twice() {
+    story(2, |world| {
+        world.harm(1, Fault::PowerCut, FOR_GOOD);
+        world.pass(5_000);
+        let old = world.store.volume();
+        let check = |change: fn(&mut ReplicatedVolumeSpec)| {
+            let mut spec = old.spec.clone();
+            change(&mut spec);
+            transition::check_order(Some(old), &spec).map_err(|(field, _)| field)
+        };
+        assert_eq!(check(|it| it.copies[0].erase = true), Err("copies"));
+        assert_eq!(check(|it| _ = it.copies.remove(0)), Err("copies"));
+        assert_eq!(check(|it| it.copies[1].node_name = "n3".to_owned()), Err("copies"));
+        assert_eq!(check(|it| it.copies[1].id = 3), Err("copies"));
+        assert_eq!(check(|it| it.bytes -= 1), Err("bytes"));
+        assert_eq!(check(|it| it.copies[1].erase = true), Ok(()));
+        assert_eq!(check(|it| it.erase = true), Ok(()));
+    });
+}
+
+#[test]
+fn new_volume_fails_over_after_its_first_flush() {
+    // The longest partition outlasts both the rejoin timeout and a mount request.
+    for (seed, partition) in (1..=30).zip([0, 3_000, 45_000].into_iter().cycle()) {
+        let world = &mut Simulation::new(seed, Some(2));
+        // The claim is bound once all replicas exist.
+        world.placed = None;
+        within(world, 5_000, Simulation::is_whole);
+        world.harm(1, Fault::Overlay, partition);
+        world.placed = Some(0);
+        flushes_within(world, 5_000 + 2 * partition);
+        assert_eq!(count(world, "blocks resynced") + count(world, "whole resyncs"), 0);
+        world.harm(0, Fault::PowerCut, FOR_GOOD);
+        world.placed = Some(1);
+        within(world, 5_000, runs_on(1));
+    }
+}
+
+#[test]
+fn mount_of_a_used_volume_stops_waiting_for_an_unreachable_replica() {
+    story(2, |world| {
+        world.placed = None;
+        within(world, 2_000, Simulation::is_whole);
+        world.harm(1, Fault::Overlay, FOR_GOOD);
+        world.placed = Some(0);
+        within(world, 12_000, runs_on(0));
+    });
+}
+
+#[test]
+fn volume_below_its_minimum_takes_snapshots_but_no_writes_until_rebuilt() {
+    story(2, |world| {
+        world.set_min_in_sync(2);
+        world.harm(1, Fault::PowerCut, FOR_GOOD);
+        within(world, 12_000, |it| count(it, "pods killed") == 1);
+        assert!(!world.until(60_000, runs_on(0)));
+        let message = world.keeper(0).expect("it runs").waits_for();
+        assert!(message.ends_with("1 of 2 are in sync, and minInSyncCopies is 2"), "{message}");
+        world.order_snapshot(1);
+        within(world, 2_000, |it| count(it, "snapshots") == 1);
+        world.order_copy();
+        flushes_within(world, 10_000);
+    });
+}
+
+#[test]
+fn volume_at_its_minimum_heals_a_short_partition_and_detaches_no_replica() {
+    story(3, |world| {
+        world.set_min_in_sync(2);
+        world.harm(2, Fault::PowerCut, FOR_GOOD);
+        world.pass(5_000);
+        world.harm(1, Fault::Overlay, 5_000);
+        world.pass(5_000);
+        flushes_within(world, 5_000);
+        world.order_snapshot(2);
+        within(world, 2_000, |it| {
+            let snapshot = it.store.volume().status.copy(2).snapshot.as_ref();
+            snapshot.is_some_and(|it| it.phase == SnapshotPhase::Failed)
+        });
+        let counts = ["heals", "legs given up", "pods killed"].map(|it| count(world, it));
+        assert_eq!(counts, [1, 1, 0]);
+    });
+}

@@ -1,0 +1,47 @@
+//! One thing at a time is done to a volume; different volumes do not wait for each other.
+
+use std::collections::BTreeSet;
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::error::{DiskError, check_name};
+
+/// Opening and closing are over by then. A copy may take an hour, and who meets one is told to come again.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The names that somebody works on.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeLocks {
+    taken: Mutex<BTreeSet<String>>,
+    freed: Condvar,
+}
+
+/// Ends when it is dropped.
+pub(crate) struct VolumeGuard<'a> {
+    turns: &'a VolumeLocks,
+    name: &'a str,
+}
+
+impl VolumeLocks {
+    pub(crate) fn is_taken(&self, name: &str) -> bool {
+        self.taken.lock().unwrap_or_else(PoisonError::into_inner).contains(name)
+    }
+
+    pub(crate) fn take<'a>(&'a self, name: &'a str) -> Result<VolumeGuard<'a>, DiskError> {
+        check_name(name)?;
+        let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.freed.wait_timeout_while(taken, PATIENCE, |taken| taken.contains(name));
+        let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        match taken.insert(name.to_owned()) {
+            true => Ok(VolumeGuard { turns: self, name }),
+            false => Err(DiskError::InUse(name.to_owned())),
+        }
+    }
+}
+
+impl Drop for VolumeGuard<'_> {
+    fn drop(&mut self) {
+        self.turns.taken.lock().unwrap_or_else(PoisonError::into_inner).remove(self.name);
+        self.turns.freed.notify_all();
+    }
+}

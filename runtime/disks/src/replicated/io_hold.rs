@@ -1,0 +1,140 @@
+//! A gate: a device of dm-multipath with one path, which holds what that path fails (`queue_if_no_path`).
+//!
+//! md alone would not do: it takes no notice of a flush that fails, and acknowledges a write as soon as one copy has it. A gate
+//! that is given up becomes a device of errors, which md throws out when it next meets it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use podium_init::device_mapper::{DeviceMapper, Status, Target};
+use podium_init::os_image::hex;
+use podium_init::replicated_volumes::GATE;
+use rustix::fs::{major, minor};
+
+use super::sysfs::{self, despite};
+use crate::error::{DiskError, failed};
+
+const SECTOR_BYTES: u64 = 512;
+const MULTIPATH: &str = "multipath";
+
+/// That of one leg, whether it is there or not.
+#[derive(Debug)]
+pub(super) struct IoHold(String);
+
+/// One that is there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct HoldStatus {
+    pub(super) device: u64,
+    pub(super) passage: HoldState,
+    pub(super) bytes: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum HoldState {
+    /// To the device of this number.
+    Open(u64),
+    Held,
+    GivenUp,
+}
+
+impl HoldStatus {
+    /// The kernel's.
+    pub(super) fn name(&self) -> String {
+        format!("dm-{}", minor(self.device))
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        Path::new("/dev").join(self.name())
+    }
+}
+
+impl IoHold {
+    pub(super) fn new(id: [u8; 16], leg: u32) -> Self {
+        Self(format!("{GATE}{}-{leg}", hex(&id)))
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.0
+    }
+
+    pub(super) fn look(&self) -> Result<Option<HoldStatus>, DiskError> {
+        Ok(self.with("look at", |mapper| mapper.status(&self.0))?.map(seen))
+    }
+
+    /// In front of the first bytes of a device.
+    pub(super) fn make(&self, behind: u64, bytes: u64) -> Result<HoldStatus, DiskError> {
+        let device =
+            self.with("make", |mapper| mapper.create(&self.0, &leading(behind, bytes)?))?;
+        Ok(HoldStatus { device, passage: HoldState::Open(behind), bytes })
+    }
+
+    pub(super) fn lead_to(&self, behind: u64, bytes: u64) -> Result<(), DiskError> {
+        self.with("lead on", |mapper| mapper.replace(&self.0, &leading(behind, bytes)?))
+    }
+
+    /// Not one that holds: that would let its writes go to where they have failed.
+    pub(super) fn lengthen(&self, bytes: u64) -> Result<HoldStatus, DiskError> {
+        match self.look()? {
+            Some(seen) if seen.bytes >= bytes => Ok(seen),
+            Some(seen @ HoldStatus { passage: HoldState::Open(behind), .. }) => {
+                self.lead_to(behind, bytes).map(|()| HoldStatus { bytes, ..seen })
+            }
+            _ => Err(DiskError::InUse(self.0.clone())),
+        }
+    }
+
+    pub(super) fn give_up(&self) -> Result<(), DiskError> {
+        let Some(seen) = self.look()?.filter(|it| it.passage != HoldState::GivenUp) else {
+            return Ok(());
+        };
+        let sectors = seen.bytes / SECTOR_BYTES;
+        let errors = Target { kind: "error".to_owned(), sectors, text: String::new() };
+        self.with("give up", |mapper| mapper.replace(&self.0, &errors))
+    }
+
+    /// md lets go of it a moment after it has said so.
+    pub(super) fn remove(&self) -> Result<(), DiskError> {
+        self.with("remove", |mapper| {
+            despite(io::ErrorKind::ResourceBusy, || mapper.remove(&self.0))
+        })
+    }
+
+    fn with<T>(
+        &self,
+        action: &'static str,
+        work: impl FnOnce(&DeviceMapper) -> io::Result<T>,
+    ) -> Result<T, DiskError> {
+        DeviceMapper::open().and_then(|it| work(&it)).map_err(failed(action, Path::new(&self.0)))
+    }
+}
+
+/// The kernel would find out too late that the device is too small, and leave the gate shut.
+fn leading(behind: u64, bytes: u64) -> io::Result<Target> {
+    let (path, sectors) = (format!("{}:{}", major(behind), minor(behind)), bytes / SECTOR_BYTES);
+    let size = sysfs::read(&Path::new("/sys/dev/block").join(&path).join("size"));
+    if size.parse().unwrap_or(0) < sectors {
+        return Err(io::Error::other("the copy is smaller than the volume"));
+    }
+    // Three words of features, no handler, one group that comes first, one path with one argument.
+    let text = format!("3 queue_if_no_path queue_mode bio 0 1 1 round-robin 0 1 1 {path} 1");
+    Ok(Target { kind: MULTIPATH.to_owned(), sectors, text })
+}
+
+/// Of multipath's status, the path is the one word with a colon, and behind it stands `A` while it is active.
+fn seen(status: Status) -> HoldStatus {
+    let mut words = status.target.text.split(' ').skip_while(|word| !word.contains(':'));
+    let behind = words.next().and_then(|path| {
+        let (major, minor) = path.split_once(':')?;
+        Some(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?))
+    });
+    let passage = match behind {
+        _ if status.target.kind != MULTIPATH => HoldState::GivenUp,
+        Some(behind) if words.next() == Some("A") => HoldState::Open(behind),
+        _ => HoldState::Held,
+    };
+    HoldStatus {
+        device: status.device,
+        passage,
+        bytes: status.target.sectors.saturating_mul(SECTOR_BYTES),
+    }
+}

@@ -1,0 +1,105 @@
+//! The other end of NVMe over TCP: a file that the kernel serves to one writer (nvmet, in configfs).
+//!
+//! An offer is reached from the moment at which its port links to it, which is the last step of making it and the first of fencing it.
+
+use std::fs;
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use podium_init::replicated_volumes::{TARGET, named, namespace, shut_offer};
+use rustix::mount::{MountFlags, mount};
+
+use super::PORT;
+use super::nvme_initiator::Nqns;
+use super::sysfs::{self, write};
+use crate::error::{DiskError, failed, unless_gone};
+
+const CONFIGFS: &str = "/sys/kernel/config";
+
+pub(super) fn make(names: &Nqns, file: &Path, address: Ipv4Addr) -> Result<(), DiskError> {
+    let port = port(address)?;
+    let (own, host) =
+        (subsystem(&names.subsystem), Path::new(TARGET).join("hosts").join(&names.host));
+    let device = namespace(&names.subsystem);
+    for folder in [&own, &device, &host] {
+        fs::create_dir(folder).map_err(failed("make an offer of", file))?;
+    }
+    write(&device.join("device_path"), &file.to_string_lossy())?;
+    sysfs::put(&device.join("enable"), "1")
+        .and_then(|()| symlink(&host, own.join("allowed_hosts").join(&names.host)))
+        .and_then(|()| symlink(&own, port.join("subsystems").join(&names.subsystem)))
+        .map_err(failed("offer", file))
+}
+
+/// The name of the offer by which the file can be reached.
+pub(super) fn standing(volume: &str, file: &Path) -> Option<String> {
+    let ports = Path::new(TARGET).join("ports");
+    let is_linked = |name: &String| {
+        named(&ports, "").iter().any(|port| ports.join(port).join("subsystems").join(name).exists())
+    };
+    let name = all(volume, Some(file)).find(is_linked)?;
+    name.strip_prefix(&Nqns::beginning(volume)).map(str::to_owned)
+}
+
+/// Those of this file, also one that was made in part; without a file, all of the volume.
+pub(super) fn fence(volume: &str, file: Option<&Path>) -> Result<(), DiskError> {
+    for Nqns { subsystem: name, host } in all(volume, file).map(Nqns::of) {
+        let own = subsystem(&name);
+        shut_offer(&name)
+            .and_then(|()| unless_gone(fs::remove_file(own.join("allowed_hosts").join(&host))))
+            .and_then(|()| unless_gone(fs::remove_dir(Path::new(TARGET).join("hosts").join(&host))))
+            .and_then(|()| unless_gone(fs::remove_dir(namespace(&name))))
+            .and_then(|()| unless_gone(fs::remove_dir(&own)))
+            .map_err(failed("fence", Path::new(volume)))?;
+    }
+    Ok(())
+}
+
+pub(super) fn follow_size(volume: &str, file: &Path) -> Result<(), DiskError> {
+    let Some(offer) = standing(volume, file) else { return Ok(()) };
+    write(&namespace(&Nqns::new(volume, &offer)?.subsystem).join("revalidate_size"), "1")
+}
+
+fn all(volume: &str, file: Option<&Path>) -> impl Iterator<Item = String> {
+    let names = named(&subsystem(""), &Nqns::beginning(volume));
+    names.into_iter().filter(move |name| {
+        let path = sysfs::read(&namespace(name).join("device_path"));
+        file.is_none_or(|file| Path::new(&path) == file) || !path.starts_with('/')
+    })
+}
+
+fn subsystem(name: &str) -> PathBuf {
+    Path::new(TARGET).join("subsystems").join(name)
+}
+
+/// The port of an address, which listens while it links to any offer.
+fn port(address: Ipv4Addr) -> Result<PathBuf, DiskError> {
+    static ALONE: Mutex<()> = Mutex::new(());
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    if !Path::new(TARGET).exists() {
+        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+        mount("configfs", CONFIGFS, "configfs", flags, None)
+            .map_err(failed("mount", Path::new(CONFIGFS)))?;
+    }
+    let (ports, address) = (Path::new(TARGET).join("ports"), address.to_string());
+    let present = named(&ports, "");
+    let listens = |port: &PathBuf| sysfs::read(&port.join("addr_traddr")) == address;
+    if let Some(port) = present.iter().map(|it| ports.join(it)).find(listens) {
+        return Ok(port);
+    }
+    let unused = (1..=u16::MAX).map(|it| it.to_string()).find(|it| !present.contains(it));
+    let port =
+        ports.join(unused.ok_or(io::ErrorKind::QuotaExceeded).map_err(failed("add to", &ports))?);
+    fs::create_dir(&port).map_err(failed("make", &port))?;
+    // The address last: by it, the port is known to be whole.
+    let number = PORT.to_string();
+    let settings =
+        [("trtype", "tcp"), ("adrfam", "ipv4"), ("trsvcid", &number), ("traddr", &address)];
+    for (name, value) in settings {
+        write(&port.join(format!("addr_{name}")), value)?;
+    }
+    Ok(port)
+}

@@ -1,0 +1,106 @@
+//! What the kernel does not remember of an open volume. It is kept in memory, so it ends with the boot as the kernel's part does, and no
+//! failing disk is needed for it. Each note is written before what it tells of is made, and removed after.
+
+use std::fs;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+
+use podium_init::replicated_volumes::named;
+
+use crate::error::{DiskError, failed, unless_gone};
+
+const BLOCK: &str = "block";
+const JOINING: &str = "joining";
+const SEEDED: &str = "seeded";
+const GROWS_FROM: &str = "grows-from";
+
+/// The folder of one volume.
+#[derive(Debug)]
+pub(super) struct RuntimeState(pub(super) PathBuf);
+
+impl RuntimeState {
+    pub(super) fn begin(&self, block: bool) -> Result<(), DiskError> {
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
+        made.map_err(failed("make", &self.0))?;
+        if block { self.put(BLOCK, "") } else { Ok(()) }
+    }
+
+    pub(super) fn exist(&self) -> bool {
+        self.0.exists()
+    }
+
+    pub(super) fn is_block(&self) -> bool {
+        self.0.join(BLOCK).exists()
+    }
+
+    pub(super) fn end(&self) -> Result<(), DiskError> {
+        unless_gone(fs::remove_dir_all(&self.0)).map_err(failed("remove", &self.0))
+    }
+
+    pub(super) fn legs(&self) -> Vec<u32> {
+        named(&self.0, "").iter().filter_map(|name| name.parse().ok()).collect()
+    }
+
+    /// A new leg, which is not known to be in sync until [`RuntimeState::joined`].
+    pub(super) fn add(&self, leg: u32, offer: Option<&str>) -> Result<(), DiskError> {
+        self.end_seeding(leg)?;
+        self.put(&format!("{leg}.{JOINING}"), "")?;
+        self.connect(leg, offer.unwrap_or_default())
+    }
+
+    pub(super) fn connect(&self, leg: u32, offer: &str) -> Result<(), DiskError> {
+        self.put(&leg.to_string(), offer)
+    }
+
+    /// `None` for the writer's own copy.
+    pub(super) fn offer(&self, leg: u32) -> Option<String> {
+        fs::read_to_string(self.0.join(leg.to_string())).ok().filter(|it| !it.is_empty())
+    }
+
+    pub(super) fn is_joining(&self, leg: u32) -> bool {
+        self.0.join(format!("{leg}.{JOINING}")).exists()
+    }
+
+    /// If this fails, it is found out again.
+    pub(super) fn joined(&self, leg: u32) {
+        let _ = fs::remove_file(self.0.join(format!("{leg}.{JOINING}")));
+    }
+
+    pub(super) fn remove(&self, leg: u32) -> Result<(), DiskError> {
+        let path = self.0.join(leg.to_string());
+        unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+    }
+
+    /// The offset up to which a leg has been seeded; `None` unless it is being seeded.
+    pub(super) fn seeded(&self, leg: u32) -> Option<u64> {
+        fs::read_to_string(self.0.join(format!("{leg}.{SEEDED}"))).ok()?.parse().ok()
+    }
+
+    pub(super) fn set_seeded(&self, leg: u32, bytes: u64) -> Result<(), DiskError> {
+        self.put(&format!("{leg}.{SEEDED}"), &bytes.to_string())
+    }
+
+    pub(super) fn end_seeding(&self, leg: u32) -> Result<(), DiskError> {
+        let path = self.0.join(format!("{leg}.{SEEDED}"));
+        unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+    }
+
+    /// From this size, unless that has begun before.
+    pub(super) fn begin_growing(&self, bytes: u64) -> Result<(), DiskError> {
+        self.put(GROWS_FROM, &self.grows_from().unwrap_or(bytes).to_string())
+    }
+
+    pub(super) fn grows_from(&self) -> Option<u64> {
+        fs::read_to_string(self.0.join(GROWS_FROM)).ok()?.parse().ok()
+    }
+
+    pub(super) fn end_growing(&self) -> Result<(), DiskError> {
+        let path = self.0.join(GROWS_FROM);
+        unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+    }
+
+    fn put(&self, name: &str, text: &str) -> Result<(), DiskError> {
+        let (path, new) = (self.0.join(name), self.0.join(format!("{name}.new")));
+        fs::write(&new, text).and_then(|()| fs::rename(&new, &path)).map_err(failed("write", &path))
+    }
+}

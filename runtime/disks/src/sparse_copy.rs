@@ -1,0 +1,124 @@
+//! Copies of files that are mostly holes, or reserved and never written: only what was written is read, and zeroes are not copied.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use rustix::fs::{Advice, Mode, OFlags, SeekFrom, fadvise, seek};
+
+/// The size of one read. Volumes are multiples of it.
+pub(crate) const BUFFER_BYTES: u64 = 1 << 20;
+/// The shortest run of zeroes that is skipped. Shorter ones would cost more in requests and extents than they save.
+static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
+/// Enough for direct I/O on any disk.
+const ALIGNMENT: usize = 4096;
+
+/// A part of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Extent {
+    pub(crate) at: u64,
+    pub(crate) bytes: u64,
+}
+
+/// The parts behind its head that hold something, counted from there. All are found before any is read: zeroes that are read ahead count as written while they are cached.
+pub(crate) fn written(file: &File, head_bytes: u64) -> io::Result<Vec<Extent>> {
+    forget(file);
+    let (mut pieces, mut end) = (Vec::new(), head_bytes);
+    loop {
+        let at = match seek(file, SeekFrom::Data(end)) {
+            Err(rustix::io::Errno::NXIO) => return Ok(pieces),
+            at => at?,
+        };
+        end = seek(file, SeekFrom::Hole(at))?;
+        pieces.push(Extent { at: at.saturating_sub(head_bytes), bytes: end.saturating_sub(at) });
+    }
+}
+
+pub(crate) fn sum(pieces: &[Extent]) -> u64 {
+    pieces.iter().map(|piece| piece.bytes).sum()
+}
+
+/// Splits pieces so that each fits into a [`Buffer`].
+pub(crate) fn split(pieces: &[Extent]) -> impl Iterator<Item = Extent> {
+    pieces.iter().flat_map(|piece| {
+        let end = piece.at.saturating_add(piece.bytes);
+        let starts = (piece.at..end).step_by(BUFFER_BYTES as usize);
+        starts.map(move |at| Extent { at, bytes: BUFFER_BYTES.min(end.saturating_sub(at)) })
+    })
+}
+
+/// The number of bytes that a copy of these pieces takes. The file may be in use, so this leaves nothing in the page cache.
+pub(crate) fn count_nonzero(path: &Path, head_bytes: u64, pieces: &[Extent]) -> io::Result<u64> {
+    let (file, mut buffer) = (open_direct(path, OFlags::RDONLY)?, Buffer::new());
+    split(pieces).map(|it| buffer.read(&file, head_bytes, it).map(|data| sum(&data.pieces()))).sum()
+}
+
+pub(crate) fn open_direct(path: &Path, access: OFlags) -> io::Result<File> {
+    Ok(rustix::fs::open(path, access | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
+/// Memory for one read of up to [`BUFFER_BYTES`], aligned for direct I/O.
+pub(crate) struct Buffer(Vec<u8>);
+
+/// The contents of one piece.
+pub(crate) struct Data<'a> {
+    at: u64,
+    bytes: &'a [u8],
+    /// The ranges of `bytes` outside of which everything is zero.
+    nonzero: Vec<Range<usize>>,
+}
+
+impl Buffer {
+    pub(crate) fn new() -> Self {
+        Self(vec![0; BUFFER_BYTES as usize + ALIGNMENT])
+    }
+
+    /// Reads a piece, whose offset counts from the end of the file's head.
+    pub(crate) fn read(
+        &mut self,
+        file: &File,
+        head_bytes: u64,
+        piece: Extent,
+    ) -> io::Result<Data<'_>> {
+        let start = self.0.as_ptr().align_offset(ALIGNMENT);
+        let bytes = &mut self.0[start..start + piece.bytes as usize];
+        file.read_exact_at(bytes, head_bytes.saturating_add(piece.at))?;
+        let mut nonzero: Vec<Range<usize>> = Vec::new();
+        for (block, at) in bytes.chunks(ZEROES.len()).zip((0..).step_by(ZEROES.len())) {
+            match nonzero.last_mut() {
+                _ if ZEROES.starts_with(block) => {}
+                Some(last) if last.end == at => last.end += block.len(),
+                _ => nonzero.push(at..at + block.len()),
+            }
+        }
+        Ok(Data { at: piece.at, bytes, nonzero })
+    }
+}
+
+impl Data<'_> {
+    /// The pieces that [`Self::write_to`] writes.
+    pub(crate) fn pieces(&self) -> Vec<Extent> {
+        let piece = |it: &Range<usize>| Extent {
+            at: self.at.saturating_add(it.start as u64),
+            bytes: it.len() as u64,
+        };
+        self.nonzero.iter().map(piece).collect()
+    }
+
+    /// Writes the non-zero parts to the same offsets behind the head of another file.
+    pub(crate) fn write_to(&self, file: &File, head_bytes: u64) -> io::Result<()> {
+        self.nonzero.iter().try_for_each(|range| {
+            file.write_all_at(
+                &self.bytes[range.clone()],
+                head_bytes.saturating_add(self.at).saturating_add(range.start as u64),
+            )
+        })
+    }
+}
+
+/// Takes the file out of the kernel's cache, which its loop device goes around. It is advice, and nothing rests on it.
+pub(crate) fn forget(file: &File) {
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
+}

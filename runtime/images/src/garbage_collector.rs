@@ -1,0 +1,114 @@
+//! Keeps room on the disk of images: looks how full it is, asks [`usage`](crate::gc_policy) what may go, and deletes that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::gc_policy::{DiskSpace, Thresholds, Usage, choose};
+use crate::pull::blocking;
+use crate::reference::{Digest, Reference};
+use crate::store::{StoreError, StoredImage};
+use crate::{GcResult, Images};
+
+/// There was not enough to delete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// How it was before.
+    pub disk: DiskSpace,
+    /// What deleting images has freed.
+    pub freed_bytes: u64,
+}
+
+/// Deletes images that nobody uses when their disk fills.
+pub struct Collector {
+    images: Images,
+    /// References of everything that is in use or about to be.
+    in_use: Box<dyn Fn() -> BTreeSet<Reference> + Send + Sync>,
+    thresholds: Thresholds,
+    usage: Usage,
+    /// Layers never change, so each is measured once.
+    layer_bytes: BTreeMap<Digest, u64>,
+}
+
+impl Collector {
+    /// A collector that asks `in_use` each time. While that answers, no image is given out; it must not ask for one itself.
+    #[must_use]
+    pub fn new(
+        images: Images,
+        thresholds: Thresholds,
+        in_use: impl Fn() -> BTreeSet<Reference> + Send + Sync + 'static,
+    ) -> Self {
+        let (usage, layer_bytes) = (Usage::default(), BTreeMap::new());
+        Self { images, in_use: Box::new(in_use), thresholds, usage, layer_bytes }
+    }
+
+    /// Looks once, and frees what has to be freed. `now` is of a clock that never goes back. To be called often also while there is
+    /// room: what is seen now decides later which image was used last.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if the disk cannot be read or refuses to delete.
+    pub async fn look(
+        &mut self,
+        space: impl Fn() -> Result<DiskSpace, StoreError>,
+        now: Duration,
+    ) -> Result<Option<Shortage>, StoreError> {
+        let images = self.images.stored()?;
+        self.note(&images, now);
+        if self.thresholds.excess_bytes(space()?) == 0 {
+            return Ok(None);
+        }
+        // What broken pulls have left, and what is kept for other machines, belongs to no image, and may be enough.
+        self.images.collect(|all| all.iter().map(|image| image.digest.clone()).collect()).await?;
+        let disk = space()?;
+        let wanted = self.thresholds.excess_bytes(disk);
+        if wanted == 0 {
+            return Ok(None);
+        }
+        self.measure(&images, now).await;
+        let (collected, freed_bytes) = self.free(wanted, now).await?;
+        let (images, layers) = (collected.images, collected.layers);
+        tracing::info!(wanted, freed_bytes, images, layers, "unused images are deleted");
+        Ok((freed_bytes < wanted).then_some(Shortage { disk, freed_bytes }))
+    }
+
+    async fn free(
+        &mut self,
+        wanted_bytes: u64,
+        now: Duration,
+    ) -> Result<(GcResult, u64), StoreError> {
+        let images = self.images.clone();
+        let mut freed = 0;
+        let collected = images.collect(|all| {
+            // Asked again now that nobody can take an image: one may have been taken since.
+            self.note(all, now);
+            let unused = self.usage.unused(all, self.thresholds.age_min, now);
+            let (chosen, freed_bytes) = choose(all, &unused, &self.layer_bytes, wanted_bytes);
+            freed = freed_bytes;
+            let kept = all.iter().filter(|image| !chosen.contains(&image.digest));
+            kept.map(|image| image.digest.clone()).collect()
+        });
+        Ok((collected.await?, freed))
+    }
+
+    fn note(&mut self, images: &[StoredImage], now: Duration) {
+        let mut in_use = (self.in_use)();
+        in_use.extend(self.images.inner.config.pinned.iter().cloned());
+        self.usage.note(images, &in_use, now);
+    }
+
+    /// Finds out how large the layers are that may go.
+    async fn measure(&mut self, images: &[StoredImage], now: Duration) {
+        let unused = self.usage.unused(images, self.thresholds.age_min, now);
+        let layers = unused.into_iter().flat_map(|image| &image.layers);
+        let new = layers.filter(|layer| !self.layer_bytes.contains_key(layer));
+        let new: BTreeSet<Digest> = new.cloned().collect();
+        let store = self.images.inner.store.clone();
+        let measured = blocking(move || {
+            let bytes = new.iter().map(|layer| store.layer_bytes(layer)).collect::<Vec<_>>();
+            new.into_iter().zip(bytes)
+        });
+        self.layer_bytes.extend(measured.await);
+        let all: BTreeSet<&Digest> = images.iter().flat_map(|image| &image.layers).collect();
+        self.layer_bytes.retain(|layer, _| all.contains(layer));
+    }
+}

@@ -1,0 +1,139 @@
+//! Which images go when the disk fills: a function of what there is, who uses it, how full the disk is, and the time.
+//!
+//! Rules and figures are kubelet's: above the high mark, images that nobody uses are deleted down to the low one, those first
+//! whose last use is longest ago.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::reference::{Digest, Reference};
+use crate::store::StoredImage;
+
+/// When images are deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Thresholds {
+    /// Of the disk's room, in use: from here on.
+    pub high_percent: u64,
+    /// Down to here.
+    pub low_percent: u64,
+    /// An image that is younger was probably pulled for somebody who is about to use it.
+    pub age_min: Duration,
+}
+
+impl Default for Thresholds {
+    fn default() -> Self {
+        Self { high_percent: 85, low_percent: 80, age_min: Duration::from_secs(120) }
+    }
+}
+
+/// The file system that images are on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// All there is.
+    pub total_bytes: u64,
+    /// What can still be written.
+    pub free_bytes: u64,
+}
+
+impl DiskSpace {
+    /// How full it is.
+    #[must_use]
+    pub fn used_percent(&self) -> u64 {
+        let free = self.free_bytes.saturating_mul(100).checked_div(self.total_bytes);
+        100_u64.saturating_sub(free.unwrap_or(100).min(100))
+    }
+}
+
+impl Thresholds {
+    /// What is to be freed; nothing below the high mark.
+    #[must_use]
+    pub fn excess_bytes(&self, disk: DiskSpace) -> u64 {
+        if disk.used_percent() < self.high_percent {
+            return 0;
+        }
+        let free =
+            (disk.total_bytes / 100).saturating_mul(100_u64.saturating_sub(self.low_percent));
+        free.saturating_sub(disk.free_bytes)
+    }
+}
+
+/// When images were used, as far as this program has seen.
+#[derive(Clone, Debug, Default)]
+pub struct Usage {
+    seen: BTreeMap<Digest, UsageTimes>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct UsageTimes {
+    first: Duration,
+    used: Option<Duration>,
+}
+
+impl Usage {
+    /// Notes what there is now, and who is in use.
+    pub fn note(&mut self, images: &[StoredImage], in_use: &BTreeSet<Reference>, now: Duration) {
+        let before = std::mem::take(&mut self.seen);
+        let digests: BTreeSet<&Digest> = in_use.iter().filter_map(Reference::digest).collect();
+        for image in images {
+            let known = before.get(&image.digest).copied();
+            let mut seen = known.unwrap_or(UsageTimes { first: now, used: None });
+            let is_used = digests.contains(&image.digest) || !image.names.is_disjoint(in_use);
+            if is_used || image.is_loaded {
+                seen.used = Some(now);
+            }
+            self.seen.insert(image.digest.clone(), seen);
+        }
+    }
+
+    /// The images that may go, in the order in which they do. What there is has been noted at the same `now`.
+    #[must_use]
+    pub fn unused<'a>(
+        &self,
+        images: &'a [StoredImage],
+        age_min: Duration,
+        now: Duration,
+    ) -> Vec<&'a StoredImage> {
+        let seen = |image: &&'a StoredImage| self.seen.get(&image.digest).copied();
+        let may_go =
+            |seen: UsageTimes| seen.used != Some(now) && now.saturating_sub(seen.first) >= age_min;
+        let mut unused: Vec<_> = images.iter().filter(|it| seen(it).is_some_and(may_go)).collect();
+        unused.sort_by_key(|image| seen(image).map(|seen| (seen.used, seen.first)));
+        unused
+    }
+}
+
+/// As many of the `unused` images, in their order, as it takes to free `wanted_bytes`, and what that frees: a layer only goes with
+/// the last image that has it.
+#[must_use]
+pub(crate) fn choose(
+    images: &[StoredImage],
+    unused: &[&StoredImage],
+    layer_bytes: &BTreeMap<Digest, u64>,
+    wanted_bytes: u64,
+) -> (BTreeSet<Digest>, u64) {
+    let mut users: BTreeMap<&Digest, usize> = BTreeMap::new();
+    for layer in images.iter().flat_map(|image| &image.layers) {
+        *users.entry(layer).or_default() += 1;
+    }
+    let (mut chosen, mut freed_bytes) = (BTreeSet::new(), 0_u64);
+    for image in unused {
+        if freed_bytes >= wanted_bytes {
+            break;
+        }
+        for layer in &image.layers {
+            let left = users.get_mut(layer).map_or(0, |count| {
+                *count -= 1;
+                *count
+            });
+            if left == 0 {
+                freed_bytes =
+                    freed_bytes.saturating_add(layer_bytes.get(layer).copied().unwrap_or(0));
+            }
+        }
+        chosen.insert(image.digest.clone());
+    }
+    (chosen, freed_bytes)
+}
+
+#[cfg(test)]
+mod tests;

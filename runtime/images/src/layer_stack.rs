@@ -1,0 +1,122 @@
+//! The layer stack of an image, the counterpart of containerd's overlay snapshotter.
+//!
+//! Layers are unpacked bottom first, because an entry can refer to lower layers: through a parent directory that the archive does not
+//! list, a hard link or a whiteout. Such a layer is stored under a chain ID, and shared only by images with the same lower layers.
+//! Every other layer is stored under its diff ID, and shared by all images that contain it.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use crate::config::Limits;
+use crate::reference::Digest;
+use crate::store::{Store, StoreError};
+use crate::unpack::{self, UnpackError};
+
+/// The most lower directories that overlayfs mounts.
+pub(crate) const LAYERS_MAX: usize = 500;
+
+/// The reason why a downloaded layer was not stored.
+#[derive(Debug)]
+pub(crate) enum LayerRejection {
+    Layer(UnpackError),
+    Disk(StoreError),
+}
+
+/// The layers of one image, bottom first. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct LayerStack {
+    store: Store,
+    layers: Arc<[LayerIds]>,
+    /// The ID of the empty directory that is the root of an image without layers.
+    scratch: Digest,
+}
+
+struct LayerIds {
+    diff: Digest,
+    chain: Digest,
+}
+
+impl LayerStack {
+    pub(crate) fn new(store: &Store, diff_ids: &[Digest]) -> Self {
+        let scratch = Digest::of(b"");
+        let layers = diff_ids.iter().scan(scratch.clone(), |chain, diff| {
+            // This text is shorter than a tar header, so no valid layer has a chain ID as its diff ID.
+            *chain = Digest::of(format!("{chain} {diff}").as_bytes());
+            Some(LayerIds { diff: diff.clone(), chain: chain.clone() })
+        });
+        Self { store: store.clone(), layers: layers.collect(), scratch }
+    }
+
+    /// Every ID under which one of the layers may be stored. Lease them before calling another method.
+    pub(crate) fn ids(&self) -> Vec<&Digest> {
+        self.layers.iter().flat_map(|ids| [&ids.diff, &ids.chain]).chain([&self.scratch]).collect()
+    }
+
+    /// Whether a layer is stored and intact. Blocks.
+    pub(crate) fn has(&self, index: usize) -> Result<bool, StoreError> {
+        Ok(self.find(&self.layers[index])?.is_some())
+    }
+
+    /// Unpacks a layer of `size` compressed bytes and returns its actual diff ID. The layer is stored only if that is the expected
+    /// one. All lower layers must be stored. Blocks.
+    pub(crate) fn unpack(
+        &self,
+        index: usize,
+        file: impl Read,
+        size: u64,
+        limits: &Limits,
+    ) -> Result<Digest, LayerRejection> {
+        let ids = &self.layers[index];
+        if self.has(index).map_err(LayerRejection::Disk)? {
+            return Ok(ids.diff.clone());
+        }
+        let lower = self.stored(index).map_err(LayerRejection::Disk)?;
+        let lower: Vec<_> = lower.iter().rev().map(|id| self.store.layer(id)).collect();
+        let target = self.store.unpacking().map_err(LayerRejection::Disk)?;
+        let unpacked = unpack::unpack(file, size, &target, &lower, limits);
+        let result = unpacked.map_err(LayerRejection::Layer).and_then(|unpacked| {
+            if unpacked.diff_id == ids.diff {
+                let is_chained =
+                    unpacked.depends_on_lower || self.store.has_implied_parents(&ids.diff);
+                let id = if is_chained { &ids.chain } else { &ids.diff };
+                self.store.adopt_layer(&target, id).map_err(LayerRejection::Disk)?;
+            }
+            Ok(unpacked.diff_id)
+        });
+        // The directory has either been renamed, or is not wanted.
+        let _ = std::fs::remove_dir_all(&target);
+        result
+    }
+
+    /// The IDs for the image's record, bottom first; at least one. Blocks.
+    pub(crate) fn finish(&self) -> Result<Vec<Digest>, StoreError> {
+        if !self.layers.is_empty() {
+            return self.stored(self.layers.len());
+        }
+        if !self.store.has_whole(&self.scratch)? {
+            self.store.adopt_layer(&self.store.unpacking()?, &self.scratch)?;
+        }
+        Ok(vec![self.scratch.clone()])
+    }
+
+    /// The IDs under which the lowest `count` layers are stored.
+    fn stored(&self, count: usize) -> Result<Vec<Digest>, StoreError> {
+        let id = |ids: &LayerIds| {
+            let path = self.store.layer(&ids.diff);
+            let missing = StoreError::of("find the layer", &path);
+            self.find(ids)?.ok_or_else(|| missing(io::ErrorKind::NotFound.into()))
+        };
+        self.layers.iter().take(count).map(id).collect()
+    }
+
+    fn find(&self, LayerIds { diff, chain }: &LayerIds) -> Result<Option<Digest>, StoreError> {
+        if self.store.has_whole(chain)? {
+            return Ok(Some(chain.clone()));
+        }
+        let is_usable = !self.store.has_implied_parents(diff) && self.store.has_whole(diff)?;
+        Ok(is_usable.then(|| diff.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,20 @@
+//! The program's panic boundary around this crate's blocking work, which runs on other threads than its caller.
+
+use std::sync::OnceLock;
+
+type PanicBoundary = fn(&mut dyn FnMut());
+
+static BOUNDARY: OnceLock<PanicBoundary> = OnceLock::new();
+
+/// Runs all blocking work, such as unpacking, through `boundary`. If that catches a panic, the task that awaits the work panics instead.
+pub fn set_panic_boundary(boundary: PanicBoundary) {
+    BOUNDARY.get_or_init(|| boundary);
+}
+
+/// `None` if the boundary caught a panic.
+pub(crate) fn run<T>(work: impl FnOnce() -> T) -> Option<T> {
+    let Some(boundary) = BOUNDARY.get() else { return Some(work()) };
+    let (mut work, mut result) = (Some(work), None);
+    boundary(&mut || result = work.take().map(|work| work()));
+    result
+}

@@ -1,0 +1,69 @@
+//! Layers from other machines instead of the registry.
+//!
+//! The registry still says what a name means and who may have it. A neighbour is not trusted: what it sends counts if it has the layer's
+//! digest, and one that is slow or wrong only costs time.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use sha2::Digest as _;
+use tokio::io::{self, AsyncRead, AsyncReadExt as _, BufReader};
+
+use super::blocking;
+use super::download::hash_file;
+use crate::manifest::Descriptor;
+use crate::reference::Digest;
+
+/// What a neighbour has to answer in, beside a microsecond for each byte: a registry is hardly slower.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Another machine that has pulled an image.
+pub trait LayerPeer: Send + Sync {
+    /// A layer as it came from its registry ([`crate::Images::lend`]), if the machine gives it.
+    fn layer<'a>(
+        &'a self,
+        digest: &'a Digest,
+    ) -> BoxFuture<'a, Option<Box<dyn AsyncRead + Send + Unpin>>>;
+}
+
+/// Whether the layer is at `path` now.
+pub(super) async fn borrow(
+    neighbours: &[Box<dyn LayerPeer>],
+    layer: &Descriptor,
+    path: &Path,
+) -> bool {
+    // What the registry has sent so far is gone on with.
+    if path.exists() {
+        return false;
+    }
+    let lent = &UnverifiedDownload(path.with_extension("lent")).0;
+    for neighbour in neighbours {
+        let limit = PATIENCE.saturating_add(Duration::from_micros(layer.size));
+        let got = tokio::time::timeout(limit, receive(&**neighbour, layer, lent)).await;
+        if got.is_ok_and(|digest| digest.as_ref() == Some(&layer.digest)) {
+            return std::fs::rename(lent, path).is_ok();
+        }
+        let _ = std::fs::remove_file(lent);
+    }
+    false
+}
+
+/// What a neighbour has sent so far. It goes, should the pull be given up.
+struct UnverifiedDownload(PathBuf);
+
+impl Drop for UnverifiedDownload {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+async fn receive(neighbour: &dyn LayerPeer, layer: &Descriptor, path: &Path) -> Option<Digest> {
+    let body = tokio::time::timeout(PATIENCE, neighbour.layer(&layer.digest)).await.ok()??;
+    let mut file =
+        io::BufWriter::with_capacity(256 << 10, tokio::fs::File::create(path).await.ok()?);
+    io::copy_buf(&mut BufReader::new(body.take(layer.size)), &mut file).await.ok()?;
+    let path = path.to_owned();
+    let (hash, _) = blocking(move || hash_file(&path)).await.ok()?;
+    Some(Digest::from_bytes(&hash.finalize()))
+}

@@ -1,0 +1,201 @@
+//! A layer is compared with what it was when it was unpacked, the first time that a process is to use it.
+//!
+//! Its diff id is of an archive that is gone, so the folder has a sum of its own: of names, kinds, modes, owners, attributes and contents. That
+//! finds what a disk or a mistake has changed. Who can write the disk on purpose can write the sum too; against that, STATE is encrypted.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+use sha2::{Digest as _, Sha256};
+
+use super::{ASIDE, Store, StoreError, read_record};
+use crate::reference::Digest;
+
+/// Longer lists and values do not exist on any file system (xattr(7)).
+pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+/// How a disk or its file system says that it is damaged. Anything else may pass, and costs nobody a layer.
+const DAMAGE: [Errno; 3] = [Errno::IO, Errno::UCLEAN, Errno::BADMSG];
+
+/// For each layer, whether this process has seen it whole. Who finds out holds the lock meanwhile, so that others wait and do not do the same.
+#[derive(Debug, Default)]
+pub(super) struct VerifiedLayers(Mutex<BTreeMap<Digest, Arc<Mutex<bool>>>>);
+
+impl VerifiedLayers {
+    fn of(&self, diff_id: &Digest) -> Arc<Mutex<bool>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(all.entry(diff_id.clone()).or_default())
+    }
+
+    /// Forgets all layers but these.
+    pub(super) fn retain(&self, stays: impl Fn(&Digest) -> bool) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|layer, _| stays(layer));
+    }
+}
+
+impl Store {
+    /// Gives an unpacked layer, already durable, its sum and its name. If the content has that name already, nothing is to be done. Blocks.
+    pub(crate) fn adopt_layer(&self, unpacked: &Path, diff_id: &Digest) -> Result<(), StoreError> {
+        let (path, seen) = (self.layer(diff_id), self.seen.of(diff_id));
+        let mut is_whole = seen.lock().unwrap_or_else(PoisonError::into_inner);
+        if path.is_dir() {
+            return Ok(());
+        }
+        let sum = sum(unpacked).map_err(StoreError::of("read", unpacked))?;
+        self.put_record(&self.sum_file(diff_id), &sum)?;
+        fs::rename(unpacked, &path).map_err(StoreError::of("name the layer", &path))?;
+        *is_whole = true;
+        super::sync_folder(&self.root.join("layers"))
+    }
+
+    /// Whether the layer is here, and as it was. One that is spoiled is not here any more afterwards. Blocks.
+    pub(crate) fn has_whole(&self, diff_id: &Digest) -> Result<bool, StoreError> {
+        let (path, seen) = (self.layer(diff_id), self.seen.of(diff_id));
+        let mut is_whole = seen.lock().unwrap_or_else(PoisonError::into_inner);
+        if *is_whole || !path.is_dir() {
+            return Ok(path.is_dir());
+        }
+        let found = match sum(&path) {
+            Err(error) if Errno::from_io_error(&error).is_some_and(|it| DAMAGE.contains(&it)) => {
+                None
+            }
+            found => Some(found.map_err(StoreError::of("read", &path))?),
+        };
+        let file = self.sum_file(diff_id);
+        *is_whole = match found {
+            Some(found) if file.exists() => read_record(&file) == Some(found),
+            // A version before has unpacked it: it is taken as it is, from now on. A full disk keeps no pod from starting for that.
+            Some(found) => {
+                let _ = self.put_record(&file, &found);
+                true
+            }
+            None => false,
+        };
+        if !*is_whole {
+            tracing::warn!(layer = %diff_id, "a layer is not what it was, and has to come again");
+            fs::rename(&path, self.temporary(ASIDE)).map_err(StoreError::of("delete", &path))?;
+        }
+        Ok(*is_whole)
+    }
+
+    /// The same of all layers of an image.
+    pub(crate) fn has_all_whole(&self, diff_ids: &[Digest]) -> Result<bool, StoreError> {
+        diff_ids.iter().try_fold(true, |all, diff_id| Ok(self.has_whole(diff_id)? && all))
+    }
+
+    fn sum_file(&self, diff_id: &Digest) -> PathBuf {
+        self.root.join("sums").join(diff_id.hex())
+    }
+}
+
+/// Follows no link. Times are left out: folders that an archive does not list have those of the unpacking.
+fn sum(root: &Path) -> io::Result<Digest> {
+    let (mut hash, mut buffer) = (Sha256::new(), vec![0; ATTRIBUTE_BYTES_MAX]);
+    let (mut waiting, mut linked) = (vec![PathBuf::new()], BTreeMap::new());
+    while let Some(inner) = waiting.pop() {
+        let path = root.join(&inner);
+        let found = fs::symlink_metadata(&path)?;
+        add(&mut hash, inner.as_os_str().as_bytes());
+        for number in [found.mode().into(), found.uid().into(), found.gid().into(), found.rdev()] {
+            hash.update(u64::to_le_bytes(number));
+        }
+        add_attributes(&mut hash, &path, &mut buffer)?;
+        if found.is_dir() {
+            let names = fs::read_dir(&path)?.map(|entry| Ok(inner.join(entry?.file_name())));
+            let mut names = names.collect::<io::Result<Vec<_>>>()?;
+            names.sort_unstable();
+            waiting.extend(names);
+        } else if found.is_symlink() {
+            add(&mut hash, fs::read_link(&path)?.as_os_str().as_bytes());
+        } else if found.is_file() {
+            // A file is read once, whatever names it has: busybox has hundreds, and no limit counts the bytes of a link.
+            let contents = match linked.get(&found.ino()) {
+                Some(known) => *known,
+                None => contents(&path, found.len(), &mut buffer)?,
+            };
+            if found.nlink() > 1 {
+                linked.insert(found.ino(), contents);
+            }
+            hash.update(contents);
+        }
+    }
+    Ok(Digest::from_bytes(&hash.finalize()))
+}
+
+/// Holes are hashed by position and not read: a small layer can hold a sparse file of terabytes.
+fn contents(path: &Path, size: u64, buffer: &mut [u8]) -> io::Result<[u8; 32]> {
+    let (mut hash, file) = (Sha256::new(), File::open(path)?);
+    let mut offset = 0;
+    while offset < size {
+        let hole = seek(&file, SeekFrom::Hole(offset))?;
+        seek(&file, SeekFrom::Start(offset))?;
+        let mut data = (&file).take(hole.saturating_sub(offset));
+        while let length @ 1.. = data.read(buffer)? {
+            hash.update(buffer.get(..length).unwrap_or_default());
+        }
+        if hole >= size {
+            break;
+        }
+        offset = match seek(&file, SeekFrom::Data(hole)) {
+            Err(Errno::NXIO) => size,
+            next => next?,
+        };
+        hash.update(hole.to_le_bytes());
+        hash.update(offset.to_le_bytes());
+    }
+    Ok(hash.finalize().into())
+}
+
+fn add_attributes(hash: &mut Sha256, path: &Path, buffer: &mut [u8]) -> io::Result<()> {
+    let length = rustix::fs::llistxattr(path, &mut *buffer)?;
+    let listed = buffer.get(..length).unwrap_or_default().split(|byte| *byte == 0);
+    let mut names: Vec<Vec<u8>> = listed.filter(|it| !it.is_empty()).map(<[u8]>::to_vec).collect();
+    names.sort_unstable();
+    hash.update((names.len() as u64).to_le_bytes());
+    for name in names {
+        let length = rustix::fs::lgetxattr(path, name.as_slice(), &mut *buffer)?;
+        add(hash, &name);
+        add(hash, buffer.get(..length).unwrap_or_default());
+    }
+    Ok(())
+}
+
+/// With its length, so that no two rows of fields are the same bytes.
+fn add(hash: &mut Sha256, field: &[u8]) {
+    hash.update((field.len() as u64).to_le_bytes());
+    hash.update(field);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// By this thread.
+    fn read_bytes() -> usize {
+        let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counts.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+    }
+
+    #[test]
+    fn a_file_with_many_names_is_read_once() {
+        const FILE_BYTES: usize = 1 << 20;
+        let layer = tempfile::tempdir().unwrap();
+        let (program, applet) = (layer.path().join("busybox"), layer.path().join("7"));
+        fs::write(&program, vec![1; FILE_BYTES]).unwrap();
+        for number in 0..20 {
+            fs::hard_link(&program, layer.path().join(number.to_string())).unwrap();
+        }
+        let before = read_bytes();
+        let whole = sum(layer.path()).unwrap();
+        assert!(read_bytes() - before < 2 * FILE_BYTES);
+        fs::remove_file(&applet).unwrap();
+        fs::write(&applet, vec![2; FILE_BYTES]).unwrap();
+        assert_ne!(sum(layer.path()).unwrap(), whole);
+    }
+}

@@ -1,0 +1,174 @@
+//! Reads and makes files in a container's root without trusting anything in it. The root's content is the image's and, after a
+//! restart, the container's: a symbolic link in it must never lead out. Every look-up resolves below the root's descriptor
+//! (`openat2` with `RESOLVE_IN_ROOT`), follows no magic link, and reads regular files of limited size only.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{
+    FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, open, openat, openat2, readlinkat,
+};
+use rustix::io::Errno;
+
+/// `/etc/passwd` and `/etc/group` are a few kilobytes, or a few megabytes when exported from a directory service.
+const FILE_BYTES_MAX: u64 = 10 << 20;
+
+/// A folder that look-ups cannot leave.
+#[derive(Debug)]
+pub(crate) struct ConfinedRoot {
+    root: OwnedFd,
+}
+
+impl From<OwnedFd> for ConfinedRoot {
+    fn from(root: OwnedFd) -> Self {
+        Self { root }
+    }
+}
+
+impl ConfinedRoot {
+    /// Opens the root itself; `path` is the shim's own and trusted.
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        let root = open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(Self { root })
+    }
+
+    /// The empty path is the root itself, which may be a file.
+    fn find(&self, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+        if path.as_os_str().is_empty() {
+            return rustix::io::fcntl_dupfd_cloexec(&self.root, 0);
+        }
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+        openat2(&self.root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
+    }
+
+    /// A file's text, with invalid UTF-8 replaced. `None` if there is no such regular file, or if it is too large.
+    pub(crate) fn read(&self, path: impl AsRef<Path>) -> io::Result<Option<String>> {
+        let file = match self.find(path.as_ref(), OFlags::PATH) {
+            Ok(file) => file,
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        // Checked before opening: a FIFO would block, and opening a device has side effects.
+        let stat = fstat(&file)?;
+        if !FileType::from_raw_mode(stat.st_mode).is_file()
+            || stat.st_size.unsigned_abs() > FILE_BYTES_MAX
+        {
+            return Ok(None);
+        }
+        let mut bytes = Vec::new();
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let opened = open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty())?;
+        File::from(opened).take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    /// The target of a symlink. `None` for anything else.
+    pub(crate) fn read_link(&self, path: &Path) -> Option<PathBuf> {
+        let link = self.find(path, OFlags::PATH | OFlags::NOFOLLOW).ok()?;
+        Some(OsString::from_vec(readlinkat(link, "", Vec::new()).ok()?.into_bytes()).into())
+    }
+
+    pub(crate) fn is_directory(&self, path: &Path) -> io::Result<bool> {
+        Ok(FileType::from_raw_mode(fstat(self.find(path, OFlags::PATH)?)?.st_mode).is_dir())
+    }
+
+    /// Creates an empty file and its parent directories, unless it exists.
+    pub(crate) fn create_file(&self, path: &Path) -> io::Result<()> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+        self.make_folders(parent)?;
+        let parent = self.find(parent, OFlags::PATH | OFlags::DIRECTORY)?;
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        match openat(parent, name, flags, Mode::from_raw_mode(0o644)) {
+            Ok(_) | Err(Errno::EXIST) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Makes a folder the working directory of this process.
+    pub(crate) fn go_to(&self, path: &Path) -> io::Result<()> {
+        Ok(rustix::process::fchdir(self.find(path, OFlags::PATH | OFlags::DIRECTORY)?)?)
+    }
+
+    /// Makes a folder and its parents where missing, following links inside the root.
+    pub(crate) fn make_folders(&self, path: &Path) -> io::Result<()> {
+        let mut so_far = PathBuf::from("/");
+        for component in path.components() {
+            let Component::Normal(name) = component else {
+                if component == Component::ParentDir {
+                    so_far.push("..");
+                }
+                continue;
+            };
+            let parent = self.find(&so_far, OFlags::PATH | OFlags::DIRECTORY)?;
+            so_far.push(name);
+            match self.find(&so_far, OFlags::PATH | OFlags::DIRECTORY) {
+                Ok(_) => {}
+                Err(Errno::NOENT) => {
+                    match mkdirat(parent.as_fd(), name, Mode::from_raw_mode(0o755)) {
+                        // Another pod with the same volume may have been faster.
+                        Ok(()) | Err(Errno::EXIST) => {}
+                        Err(error) => return Err(error.into()),
+                    }
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn links_never_lead_out_of_the_root() {
+        let outside = tempfile::tempdir().unwrap();
+        let root = tempfile::tempdir().unwrap();
+        fs::write(outside.path().join("passwd"), "evil:x:0:0::/:\n").unwrap();
+        fs::create_dir(root.path().join("etc")).unwrap();
+        symlink(outside.path().join("passwd"), root.path().join("etc/passwd")).unwrap();
+        symlink(outside.path(), root.path().join("out")).unwrap();
+        symlink("/../../../../..", root.path().join("up")).unwrap();
+        let inside = ConfinedRoot::open(root.path()).unwrap();
+        assert_eq!(inside.read("/etc/passwd").unwrap(), None);
+        assert!(inside.make_folders(Path::new("/out/made")).is_err());
+        inside.make_folders(Path::new("/up/made/here")).unwrap();
+        assert!(root.path().join("made/here").is_dir());
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn links_inside_the_root_are_followed() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("usr/etc")).unwrap();
+        fs::write(root.path().join("usr/etc/passwd"), "me").unwrap();
+        symlink("/usr/etc", root.path().join("etc")).unwrap();
+        let inside = ConfinedRoot::open(root.path()).unwrap();
+        assert_eq!(inside.read("/etc/passwd").unwrap().as_deref(), Some("me"));
+    }
+
+    #[test]
+    fn pipe_or_huge_file_in_place_of_passwd_counts_as_absent() {
+        let root = tempfile::tempdir().unwrap();
+        rustix::fs::mknodat(
+            rustix::fs::CWD,
+            root.path().join("passwd"),
+            FileType::Fifo,
+            Mode::from_raw_mode(0o600),
+            0,
+        )
+        .unwrap();
+        fs::write(root.path().join("group"), vec![b'x'; (FILE_BYTES_MAX + 1) as usize]).unwrap();
+        let inside = ConfinedRoot::open(root.path()).unwrap();
+        assert_eq!(inside.read("/passwd").unwrap(), None);
+        assert_eq!(inside.read("/group").unwrap(), None);
+    }
+}

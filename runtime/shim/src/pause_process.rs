@@ -1,0 +1,129 @@
+//! The first process of namespaces that the shim cannot make for itself: one of users, in which it would lose its rights, and one of
+//! processes, which lasts as long as its first process does.
+//!
+//! ```text
+//! shim     start ──▶ maps ids, takes the namespaces ──▶ finish ─────────────────────────────▶ drops it, or ends
+//! founder    └─▶ waits ─────────────────────────────────▶ its work ──▶ gives up all ──▶ waits ──▶ ends
+//! ```
+//!
+//! Containers that share their processes see it as process 1, and one that may trace can make it do anything. So before there is any
+//! container it has no capability, no file but its line to the shim, an empty root, and the strictest filter.
+#![allow(unsafe_code)]
+
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+
+use nix::libc;
+use nix::sched::CloneFlags;
+use nix::sys::signal::{SigHandler, Signal, signal};
+use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+
+use crate::seccomp::Filter;
+
+/// What the founder says if all went well; anything else is a reason.
+const DONE: &str = "done";
+/// A user and group that owns nothing, and that a pod's user namespace has too.
+const NOBODY: u32 = 65_534;
+
+/// A namespace, kept by a descriptor.
+#[derive(Debug)]
+pub(crate) struct Namespace(pub(crate) File);
+
+impl Namespace {
+    /// The one of this kind (`pid`, `net`) that a child of the shim is in. Its number is not given anew before the shim has reaped it.
+    pub(crate) fn of(pid: i32, kind: &str) -> io::Result<Self> {
+        File::open(format!("/proc/{pid}/ns/{kind}")).map(Self)
+    }
+
+    /// Where children of the shim find it, also those that have no right to look at other processes any more.
+    pub(crate) fn path(&self) -> PathBuf {
+        PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
+    }
+}
+
+/// The process, which ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct PauseProcess {
+    pub(crate) pid: i32,
+    line: UnixStream,
+}
+
+impl PauseProcess {
+    /// Starts it in new namespaces, where it will do `work` as root. The shim must have nothing open yet but its standard streams.
+    pub(crate) fn start(
+        namespaces: CloneFlags,
+        filter: &Filter,
+        work: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<Self> {
+        let (line, other_end) = UnixStream::pair()?;
+        let Some(pid) = fork(namespaces)? else {
+            drop(line);
+            std::process::exit(live(other_end, filter, work).is_err().into())
+        };
+        Ok(Self { pid, line })
+    }
+
+    /// Lets it do its work, and waits until it is harmless.
+    pub(crate) fn finish(&mut self) -> io::Result<()> {
+        self.line.write_all(&[0])?;
+        match io::read_to_string(&self.line)?.as_str() {
+            DONE => Ok(()),
+            "" => Err(io::ErrorKind::UnexpectedEof.into()),
+            reason => Err(io::Error::other(reason)),
+        }
+    }
+}
+
+/// fork(2) with flags of clone(2), which must not share memory. `None` in the child.
+pub(crate) fn fork(flags: CloneFlags) -> io::Result<Option<i32>> {
+    assert!(!flags.contains(CloneFlags::CLONE_VM));
+    let flags = libc::c_long::from(flags.bits() | libc::SIGCHLD);
+    // SAFETY: the child has a copy of all memory, in which no lock is held, since the shim has one thread.
+    match unsafe { libc::syscall(libc::SYS_clone, flags, 0usize, 0usize, 0usize, 0usize) } {
+        -1 => Err(io::Error::last_os_error()),
+        0 => Ok(None),
+        pid => i32::try_from(pid).map(Some).map_err(io::Error::other),
+    }
+}
+
+fn live(
+    mut line: UnixStream,
+    filter: &Filter,
+    work: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
+    line.read_exact(&mut [0])?;
+    let done = become_user(0).and_then(|()| work()).and_then(|()| give_up_all(filter));
+    let said = done.map_or_else(|error| crate::failure::chain(&error), |()| DONE.to_owned());
+    line.write_all(said.as_bytes())?;
+    line.shutdown(Shutdown::Write)?;
+    line.read_to_end(&mut Vec::new()).map(drop)
+}
+
+fn become_user(id: u32) -> io::Result<()> {
+    let (user, group) = (Uid::from_raw(id), Gid::from_raw(id));
+    setgroups(&[])?;
+    setresgid(group, group, group)?;
+    Ok(setresuid(user, user, user)?)
+}
+
+fn give_up_all(filter: &Filter) -> io::Result<()> {
+    // SAFETY: ignoring runs no code of ours. The kernel then reaps the containers' orphans by itself.
+    unsafe { signal(Signal::SIGCHLD, SigHandler::SigIgn) }?;
+    // A file system that is mounted nowhere: `/proc/1/root/..` would lead out of a mere folder.
+    let empty = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&empty)?;
+    let root = fsmount(&empty, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_RDONLY)?;
+    rustix::process::fchdir(&root)?;
+    rustix::process::chroot(".")?;
+    (0..=2).try_for_each(nix::unistd::close)?;
+    become_user(NOBODY)?;
+    nix::sys::prctl::set_name(c"pause")?;
+    nix::sys::prctl::set_dumpable(false)?;
+    nix::sys::prctl::set_no_new_privs()?;
+    filter.load()
+}
