@@ -75,7 +75,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image release test lint lint-scripts native unit sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint lint-scripts native unit update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
 	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort; DISK=100G; OFFLINE=1)"
 	@echo "make down    shut it down"
@@ -193,6 +193,10 @@ unit: test-deps
 	$(AS_ROOT) $(CLIPPY) \
 	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
 
+# Records additions to the public surface, and generates docs/reference/cli.md.
+update-snapshots:
+	PODIUM_UPDATE_SNAPSHOTS=1 $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E 'package(=podium) & test(/^(surface|help)::/)'
+
 sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
 	$(if $(filter command%,$(origin NODES)),--nodes $(NODES)) $(if $(LOAD),--load $(LOAD)) $(if $(BUG),--bug $(BUG))
@@ -255,7 +259,7 @@ bench: image test-deps
 	$(call install,nginx-light wrk dnsperf crun)
 	cargo build $(PROGRAMS) -p podium-sim
 	cargo build --profile $(BUILD_PROFILE) --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
-	--example serve --example serve_names --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
+	--example serve --example serve_dns --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
 	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 

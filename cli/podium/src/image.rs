@@ -18,53 +18,53 @@ use crate::{output, progress, secret};
 /// What to do with images.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Build the image: a UKI, its kernel and initramfs apart, and a raw disk.
-    Build(Build),
-    /// Renew the lock file with the newest packages of their series.
-    Pin(Pin),
-    /// Make a key that signs images, and print what belongs into the machines' config.
-    Key(Key),
-    /// Sign an image: the signature goes beside it, as IMAGE.sig.
-    Sign(Sign),
-    /// Make a key for Secure Boot and TPMs, and the files that enrol it.
+    /// Build the OS image: a UKI, a separate kernel and initramfs, and a raw disk.
+    Build(BuildArgs),
+    /// Update the lock file to the newest package of each series.
+    Pin(PinArgs),
+    /// Generate an image signing key and print its config entry.
+    Key(KeyArgs),
+    /// Sign an image, writing IMAGE.sig.
+    Sign(SignArgs),
+    /// Generate a key for Secure Boot and TPM policies, with enrollment files.
     SecureBootKey(SecureBootKey),
-    /// Make a medium that installs the image: a CD, or for a stick.
-    Iso(Iso),
-    /// Make a disk for a hypervisor or a cloud.
-    Disk(Disk),
+    /// Create an installer ISO for a CD or USB drive.
+    Iso(IsoArgs),
+    /// Create a disk image for a hypervisor or cloud.
+    Disk(DiskArgs),
 }
 
 /// What to build from.
 #[derive(Debug, Args)]
-pub(crate) struct Build {
-    /// The folder with the static programs init, node and shim; this program's own if left out.
+pub(crate) struct BuildArgs {
+    /// Directory with the static binaries init, node and shim. Defaults to this executable's directory.
     #[arg(long)]
     programs: Option<PathBuf>,
     /// The lock file.
     #[arg(long, default_value = "image/podium-image.lock")]
     lock: PathBuf,
-    /// Where the image goes; `image` in the folder of `--dir` if left out.
+    /// Output directory. Defaults to `image` under `--dir`.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// If a locked package has left the archive, go on with the newest of its series, and say so.
+    /// If a locked package is no longer in the archive, warn and use the newest of its series.
     #[arg(long)]
     allow_newer: bool,
-    /// What it is to run on.
+    /// Target hardware.
     #[arg(long, value_enum, default_value_t = Hardware::Cloud)]
     hardware: Hardware,
-    /// A folder as /lib/firmware, with what the machines' cards ask for.
+    /// Directory of device firmware to include, laid out like /lib/firmware.
     #[arg(long)]
     firmware: Option<PathBuf>,
-    /// One more module of the kernel's package; as often as needed.
+    /// Additional module from the kernel package. Repeatable.
     #[arg(long)]
     module: Vec<String>,
-    /// Where a machine without a config fetches one; {mac}, {serial} and {uuid} stand for its own.
+    /// URL from which an unconfigured machine downloads its config. {mac}, {serial} and {uuid} are substituted.
     #[arg(long)]
     config_url: Option<String>,
-    /// Sign it with the key in this folder, which `podium image secure-boot-key` has made.
+    /// Sign the image with a key directory from `podium image secure-boot-key`.
     #[arg(long)]
     secure_boot: Option<PathBuf>,
-    /// Firmware that has no keys is given these at the first boot from the disk. Cards whose own firmware others have signed stay dark then.
+    /// Enroll the keys at first boot if the firmware has none. Option ROMs signed by other vendors then no longer load.
     #[arg(long, requires = "secure_boot")]
     enrol: bool,
 }
@@ -80,45 +80,45 @@ enum Hardware {
 /// Where the key goes.
 #[derive(Debug, Args)]
 pub(crate) struct SecureBootKey {
-    /// A folder that does not exist yet. Whoever has it can boot the machines, and open their disks there.
+    /// Directory to create. Anyone with this key can boot the machines and unlock their disks.
     folder: PathBuf,
-    /// A certificate in DER of who else may boot, as Microsoft's for the firmware of cards; as often as needed.
+    /// Additional DER certificate to trust, such as Microsoft's for option ROMs. Repeatable.
     #[arg(long)]
     also: Vec<PathBuf>,
 }
 
 /// What a medium or a disk is made of.
 #[derive(Debug, Args)]
-struct Export {
-    /// The file to make.
+struct ExportArgs {
+    /// Output file.
     out: PathBuf,
-    /// The image's folder; `image` in the folder of `--dir` if left out.
+    /// OS image directory. Defaults to `image` under `--dir`.
     #[arg(long)]
     image: Option<PathBuf>,
-    /// A machine config to go with it. It has the cluster's token, and so has whoever gets the file.
+    /// Machine config to embed. Anyone with the output file then has the cluster's token.
     #[arg(long)]
     config: Option<PathBuf>,
 }
 
 /// Which medium.
 #[derive(Debug, Args)]
-pub(crate) struct Iso {
+pub(crate) struct IsoArgs {
     #[command(flatten)]
-    export: Export,
-    /// The folder of `podium image secure-boot-key`: the files that enrol it go along, for the firmware's menu.
+    export: ExportArgs,
+    /// Include the enrollment files of this `podium image secure-boot-key` directory, for the firmware menu.
     #[arg(long)]
     secure_boot: Option<PathBuf>,
 }
 
 /// Which disk.
 #[derive(Debug, Args)]
-pub(crate) struct Disk {
+pub(crate) struct DiskArgs {
     #[command(flatten)]
-    export: Export,
-    /// Who is to take it.
+    export: ExportArgs,
+    /// Disk image format.
     #[arg(long, value_enum, default_value_t = Format::Qcow2)]
     format: Format,
-    /// In GiB.
+    /// Disk size in GiB.
     #[arg(long, default_value_t = 8)]
     size: u64,
 }
@@ -139,7 +139,7 @@ enum Format {
 
 /// What to renew.
 #[derive(Debug, Args)]
-pub(crate) struct Pin {
+pub(crate) struct PinArgs {
     /// The lock file.
     #[arg(long, default_value = "image/podium-image.lock")]
     lock: PathBuf,
@@ -147,18 +147,18 @@ pub(crate) struct Pin {
 
 /// Where the key goes.
 #[derive(Debug, Args)]
-pub(crate) struct Key {
-    /// A file that does not exist yet. Whoever has it can have machines run anything.
+pub(crate) struct KeyArgs {
+    /// Key file to create. Anyone with this key can run any code on the machines.
     file: PathBuf,
 }
 
 /// What to sign.
 #[derive(Debug, Args)]
-pub(crate) struct Sign {
-    /// The key's file: PKCS #8 in PEM, as `podium image key` and openssl write it.
+pub(crate) struct SignArgs {
+    /// PEM PKCS #8 key file, from `podium image key` or openssl.
     #[arg(long)]
     key: PathBuf,
-    /// The image, as `podium-0.1.0.efi`.
+    /// Image file, such as `podium-0.2.0.efi`.
     image: PathBuf,
 }
 
@@ -180,7 +180,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
                 format!("podium image build --secure-boot {folder}"),
             )
         }
-        Command::Iso(Iso { export, secure_boot }) => export.make(dir, |image, config| {
+        Command::Iso(IsoArgs { export, secure_boot }) => export.make(dir, |image, config| {
             let keys = secure_boot.map(|folder| Signer::open(&folder)?.enrolment()).transpose()?;
             export::iso(
                 &std::fs::read(image.uki())?,
@@ -189,7 +189,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
                 &export.out,
             )
         }),
-        Command::Disk(Disk { export, format, size }) => export.make(dir, |image, config| {
+        Command::Disk(DiskArgs { export, format, size }) => export.make(dir, |image, config| {
             export::disk(&image.disk(), (format.into(), size), config, &export.out)
         }),
     }
@@ -207,7 +207,7 @@ impl From<Format> for export::Format {
     }
 }
 
-impl Export {
+impl ExportArgs {
     fn make(
         &self,
         dir: &Path,
@@ -234,7 +234,7 @@ fn make_key(path: &Path) -> anyhow::Result<()> {
     output::tell(&json!({"upgradeKey": key}), format!("cluster.upgradeKeys: [\"{key}\"]"))
 }
 
-fn sign(options: &Sign) -> anyhow::Result<()> {
+fn sign(options: &SignArgs) -> anyhow::Result<()> {
     let read = |path: &Path| std::fs::read(path).with_context(|| path.display().to_string());
     let key = String::from_utf8(read(&options.key)?).context("the key is no PEM")?;
     let signature = SigningKey::read(&key)?.sign(&read(&options.image)?);
@@ -250,7 +250,7 @@ fn tell_file(path: &Path) -> anyhow::Result<()> {
     output::tell(&json!({"file": file}), &file)
 }
 
-fn build_image(dir: &Path, cache: PathBuf, options: Build) -> anyhow::Result<()> {
+fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result<()> {
     let started = Instant::now();
     let own = std::env::current_exe()?;
     let programs = match (options.programs, own.parent()) {

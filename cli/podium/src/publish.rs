@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
-use podium_client::exit::Exit;
-use podium_image::built::Built;
+use podium_client::exit::ExitReason;
+use podium_image::built_image::BuiltImage;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{bundle, publish};
 use podium_local_cluster::boot::{MANIFEST, OsImage};
@@ -28,44 +28,44 @@ const COMPLETIONS: [(Shell, &str); 3] = [
 
 /// What a release is made of.
 #[derive(Debug, Args)]
-pub(crate) struct Release {
-    /// A folder that does not exist yet.
+pub(crate) struct ReleaseArgs {
+    /// Directory to create.
     out: PathBuf,
-    /// An image's folder, once for each kind of hardware; `image` in the folder of `--dir` if left out.
+    /// OS image directory, one per hardware type. Defaults to `image` under `--dir`.
     #[arg(long, value_name = "FOLDER")]
     image: Vec<PathBuf>,
-    /// The checkout that they were built from.
+    /// Source checkout that the images were built from.
     #[arg(long, default_value = ".", value_name = "FOLDER")]
     project: PathBuf,
-    /// Where the folder will be on the web; with it, there is a file for the channel of clusters.
+    /// Public URL of the release directory. Adds an upgrade channel file.
     #[arg(long)]
     url: Option<String>,
-    /// Sign with a key that nobody keeps, instead of the one that `PODIUM_RELEASE_KEY` holds or names. For trying only.
+    /// Sign with a temporary key instead of `$PODIUM_RELEASE_KEY`. For testing only.
     #[arg(long)]
     throw_away_key: bool,
 }
 
 /// What goes into a bundle.
 #[derive(Debug, Args)]
-pub(crate) struct Bundle {
-    /// A folder that does not exist yet.
+pub(crate) struct BundleArgs {
+    /// Directory to create.
     out: PathBuf,
-    /// A file with manifests: it goes along, and so do the images of its pods; may be given more than once.
+    /// Manifest file to include, with the images of its pods. Repeatable.
     #[arg(long, value_name = "FILE")]
     apply: Vec<PathBuf>,
-    /// One more image, which no pod in them names; may be given more than once.
+    /// Additional container image. Repeatable.
     #[arg(long, value_name = "IMAGE")]
     also: Vec<String>,
-    /// A file as `docker save` writes it: images that it has are taken from there, not from their registry; may be given more than once.
+    /// `docker save` archive to take images from instead of their registry. Repeatable.
     #[arg(long, value_name = "ARCHIVE")]
     from: Vec<PathBuf>,
-    /// The folder of the operating system's image; `image` in the folder of `--dir` if left out.
+    /// OS image directory. Defaults to `image` under `--dir`.
     #[arg(long, value_name = "FOLDER")]
     image: Option<PathBuf>,
 }
 
-pub(crate) fn release(dir: &Path, options: Release) -> anyhow::Result<()> {
-    let Release { out, mut image, project, url, throw_away_key } = options;
+pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
+    let ReleaseArgs { out, mut image, project, url, throw_away_key } = options;
     let key =
         SigningKey::read(&if throw_away_key { new_key()? } else { kept_key()? }).context(KEY)?;
     if image.is_empty() {
@@ -91,8 +91,8 @@ pub(crate) fn release(dir: &Path, options: Release) -> anyhow::Result<()> {
     output::tell(&json!({"folder": folder, "key": public}), format!("{folder}:\n{sums}\n{last}"))
 }
 
-pub(crate) fn bundle(dir: &Path, options: Bundle) -> anyhow::Result<()> {
-    let Bundle { out, apply, also, from, image } = options;
+pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
+    let BundleArgs { out, apply, also, from, image } = options;
     let mut archived = Vec::new();
     for file in from {
         archived.extend(archive::images(&std::path::absolute(file)?)?);
@@ -117,7 +117,7 @@ pub(crate) fn bundle(dir: &Path, options: Bundle) -> anyhow::Result<()> {
 
 fn kept_key() -> anyhow::Result<String> {
     match env::var(KEY).unwrap_or_default() {
-        none if none.is_empty() => Err(Exit::Usage.because(format!(
+        none if none.is_empty() => Err(ExitReason::Usage.because(format!(
             "a release is signed: {KEY} holds a key of `podium image key`, or names its file; to try it without one, --throw-away-key"
         ))),
         pem if pem.contains("-----BEGIN") => Ok(pem),
@@ -147,8 +147,8 @@ fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
     Ok(clap_mangen::generate_to(Arguments::command(), pages)?)
 }
 
-fn built(folder: &Path) -> anyhow::Result<Built> {
+fn built(folder: &Path) -> anyhow::Result<BuiltImage> {
     let image = OsImage::open(folder)?;
     let rest = vec![image.kernel(), image.initramfs(), folder.join(MANIFEST)];
-    Ok(Built { uki: image.uki(), disk: image.disk(), rest })
+    Ok(BuiltImage { uki: image.uki(), disk: image.disk(), rest })
 }

@@ -9,10 +9,10 @@ use std::path::Path;
 use rustix::fs::Advice;
 
 use super::directory::Name;
-use super::plan::{self, NoRoom, Step};
-use super::volume::{Damaged, ReadAt, SECTOR_BYTES, Volume};
+use super::fat32::{FatError, ReadAt, SECTOR_BYTES, Volume};
+use super::plan::{self, NoSpace, Step};
 use super::{LOADER, Rename, Slot, chosen};
-use crate::os_image::OsVersion;
+use crate::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 
 /// What is copied and compared at once.
 const PIECE_BYTES: usize = 1 << 20;
@@ -25,16 +25,16 @@ pub enum SlotsError {
     Open(#[source] io::Error),
     /// What is on it makes no sense.
     #[error("reading the partition")]
-    Damaged(#[from] Damaged),
+    Damaged(#[from] FatError),
     /// It is full.
     #[error("the partition has too little room")]
-    NoRoom(#[from] NoRoom),
+    NoRoom(#[from] NoSpace),
     /// There is no such image.
     #[error("the partition has no image of {0}")]
-    NoSlot(OsVersion),
+    NoSlot(OsImageId),
     /// The image that runs is not written over.
     #[error("{0} runs")]
-    Runs(OsVersion),
+    Runs(OsImageId),
     /// There is no boot manager where the firmware looks for it.
     #[error("the partition has no {LOADER}")]
     NoLoader,
@@ -54,7 +54,7 @@ pub enum SlotsError {
 /// There must be one writer at a time: the node while it stages, which it does only if the version that runs is blessed; PID 1 otherwise.
 #[derive(Debug)]
 pub struct Partition {
-    disk: Window,
+    disk: PartitionView,
     volume: Volume,
     slots: Vec<Slot>,
 }
@@ -74,7 +74,7 @@ impl Partition {
     /// As [`Partition::open`].
     pub fn open_inside(path: &Path, start: u64) -> Result<Self, SlotsError> {
         let file = File::options().read(true).write(true).open(path).map_err(SlotsError::Open)?;
-        let disk = Window { file, start };
+        let disk = PartitionView { file, start };
         let volume = Volume::read(&disk)?;
         let slots = volume.slots().into_iter().map(|(slot, _)| slot).collect();
         Ok(Self { disk, volume, slots })
@@ -94,10 +94,10 @@ impl Partition {
     ///
     /// # Errors
     /// There is no such image.
-    pub fn read(&self, version: OsVersion) -> Result<impl Read + use<>, SlotsError> {
+    pub fn read(&self, image: OsImageId) -> Result<impl Read + use<>, SlotsError> {
         let slots = self.volume.slots();
-        let slot = slots.into_iter().find(|(slot, _)| slot.version == version);
-        let (_, name) = slot.ok_or(SlotsError::NoSlot(version))?;
+        let slot = slots.into_iter().find(|(slot, _)| slot.image == image);
+        let (_, name) = slot.ok_or(SlotsError::NoSlot(image))?;
         self.reader(&name)
     }
 
@@ -105,15 +105,17 @@ impl Partition {
     ///
     /// # Errors
     /// [`SlotsError`]. Whatever the error, the version that runs is as it was.
-    pub fn stage(&mut self, version: OsVersion, image: &File) -> Result<(), SlotsError> {
+    pub fn stage(&mut self, version: OsVersion, image: &File) -> Result<OsImageId, SlotsError> {
         // The version that runs is blessed, so it is what the boot manager would choose.
         let kept = chosen(&self.slots);
-        if kept == Some(version) {
-            return Err(SlotsError::Runs(version));
-        }
         let bytes = image.metadata().map_err(SlotsError::Image)?.len();
+        let head = read(image, 0..bytes.min(HEAD_BYTES as u64)).map_err(SlotsError::Image)?;
+        let id = OsImageId { version, build: Manifest::read(&head).ok().and_then(|it| it.build) };
+        if kept == Some(id) {
+            return Err(SlotsError::Runs(id));
+        }
         let steps = plan::stage(&self.volume, version, kept, bytes)?;
-        self.carry_out(steps, image)
+        self.carry_out(steps, image).map(|()| id)
     }
 
     /// The same for the boot manager. Nothing is written if it is the same already.
@@ -155,7 +157,7 @@ impl Partition {
         let places =
             clusters.map(|cluster| self.volume.sector_of(cluster).saturating_mul(SECTOR_BYTES));
         Ok(Reader {
-            disk: Window { file, start: self.disk.start },
+            disk: PartitionView { file, start: self.disk.start },
             left: places.map(|at| at..at.saturating_add(cluster_bytes)).collect(),
             bytes: name.bytes.into(),
         })
@@ -181,7 +183,7 @@ impl Partition {
                     for (at, piece) in pieces(sector.saturating_mul(SECTOR_BYTES), from) {
                         let there = at..at.saturating_add(piece.end.saturating_sub(piece.start));
                         let wanted = read(image, piece).map_err(SlotsError::Image)?;
-                        if read(&self.disk, there).map_err(Damaged::Read)? != wanted {
+                        if read(&self.disk, there).map_err(FatError::Read)? != wanted {
                             return Err(SlotsError::Differs(sector));
                         }
                     }
@@ -216,12 +218,12 @@ fn read(from: &dyn ReadAt, range: Range<u64>) -> io::Result<Vec<u8>> {
 
 /// A partition as a disk of its own.
 #[derive(Debug)]
-struct Window {
+struct PartitionView {
     file: File,
     start: u64,
 }
 
-impl Window {
+impl PartitionView {
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, self.start.saturating_add(at))
     }
@@ -233,7 +235,7 @@ impl Window {
     }
 }
 
-impl ReadAt for Window {
+impl ReadAt for PartitionView {
     fn read_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(buffer, self.start.saturating_add(at))
     }
@@ -241,7 +243,7 @@ impl ReadAt for Window {
 
 /// A file's bytes, cluster by cluster.
 struct Reader {
-    disk: Window,
+    disk: PartitionView,
     /// Where the rest is, the next piece last.
     left: Vec<Range<u64>>,
     /// How much of it belongs to the file.

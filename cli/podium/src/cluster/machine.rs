@@ -1,33 +1,34 @@
 //! `podium machine` and `podium reset`: from a blank machine to a member, its config while it is one, and back.
 //!
-//! A machine that is in no cluster, or cannot open its disk, is spoken to by its address ([`waiting`]); a member by its name, through the API.
+//! A machine that is in no cluster, or cannot open its disk, is spoken to by its address ([`maintenance`]); a member by its name, through the API.
 
 mod apply;
-mod waiting;
+mod list;
+mod maintenance;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use podium_init::config;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, NODES, text, votes};
 use crate::connect::api::escaped;
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 /// A machine of a cluster.
 #[derive(Debug, Args)]
-pub(crate) struct Machine {
-    /// Its name, as `kubectl get machines` has it.
+pub(crate) struct MachineArgs {
+    /// Machine name, as shown by `podium machine list`.
     pub(crate) machine: String,
     #[command(flatten)]
-    pub(crate) at: Where,
+    pub(crate) at: ClusterArgs,
 }
 
-impl Machine {
+impl MachineArgs {
     /// Where the API has it.
     pub(super) fn path(&self) -> String {
         format!("{MACHINES}/{}", escaped(&self.machine))
@@ -35,8 +36,8 @@ impl Machine {
 
     /// Its object.
     pub(super) fn read(&self, api: &Api) -> anyhow::Result<Value> {
-        api.read(&self.path()).map_err(|error| match Exit::of(&error) {
-            Exit::NotFound => Exit::NotFound.because(format!(
+        api.read(&self.path()).map_err(|error| match ExitReason::of(&error) {
+            ExitReason::NotFound => ExitReason::NotFound.because(format!(
                 "there is no machine {}; `podium status` shows those that there are",
                 self.machine
             )),
@@ -48,56 +49,63 @@ impl Machine {
 /// What to do with a machine.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the disks and network cards of a machine that waits for a config.
-    Inspect(waiting::Address),
-    /// Give a machine that waits its first config.
-    Setup(waiting::Setup),
-    /// Let in a machine that waits: one that the cluster has booted, or whose token asks for approval.
-    Approve(Approve),
-    /// Print a member's config, with its secrets.
-    Config(Machine),
-    /// Change a member's config. What cuts it off is undone by the machine itself.
+    /// List machines with their status, role, address and version.
+    #[command(visible_alias = "ls")]
+    List(ClusterArgs),
+    /// Stop a machine's pods gracefully and reboot it. Does not drain it or check quorum.
+    Reboot(MachineArgs),
+    /// Stop a machine's pods gracefully and power it off. Does not drain it or check quorum.
+    Shutdown(MachineArgs),
+    /// Show the disks and network interfaces of an unconfigured machine.
+    Inspect(maintenance::AddressArgs),
+    /// Send the initial config to an unconfigured machine.
+    Setup(maintenance::SetupArgs),
+    /// Approve a network-booted machine, or one whose join token requires approval.
+    Approve(ApproveArgs),
+    /// Print a machine's config, including secrets.
+    Config(MachineArgs),
+    /// Change a machine's config. The machine reverts a change that disconnects it.
     Apply(apply::Options),
-    /// Keep the config that a member tries, if `apply` cannot reach it where it is now.
-    Confirm(Machine),
-    /// Make the key that opens encrypted disks, and print what belongs into the config.
+    /// Confirm a pending config when `apply` cannot reach the machine's new address.
+    Confirm(MachineArgs),
+    /// Generate a recovery key for encrypted disks and print its config entry.
     RecoveryKey {
-        /// A file that does not exist yet. Keep it where no machine is.
+        /// Key file to create. Store it outside the cluster.
         file: PathBuf,
     },
-    /// Open the disk of a machine whose TPM does not.
-    Unlock(waiting::Unlock),
+    /// Unlock an encrypted disk with the recovery key when the TPM cannot.
+    Unlock(maintenance::UnlockArgs),
 }
 
 /// Which machine is let in.
 #[derive(Debug, Args)]
-pub(crate) struct Approve {
+pub(crate) struct ApproveArgs {
     #[command(flatten)]
-    machine: Machine,
-    /// What its console shows. Without it, whoever has that name on the network now gets the cluster's token.
+    machine: MachineArgs,
+    /// Fingerprint shown on the machine's console. If omitted, any machine that currently claims the name receives the cluster's token.
     #[arg(long)]
     fingerprint: Option<String>,
 }
 
 /// What a machine forgets.
 #[derive(Debug, Args)]
-pub(crate) struct Reset {
+pub(crate) struct ResetArgs {
     #[command(flatten)]
-    machine: Machine,
+    machine: MachineArgs,
     #[command(flatten)]
-    what: Forgotten,
+    what: WipeScope,
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Forgotten {
-    /// The images of containers; it stays a member.
+struct WipeScope {
+    /// Delete container images and reboot. The machine stays in the cluster.
     #[arg(long)]
     images: bool,
-    /// Who it is, its config, and all that pods have written; Podium stays installed.
+    /// Erase the machine's identity, config and all pod data. Podium stays installed.
     #[arg(long)]
     state: bool,
-    /// That, and Podium: its disk is blank afterwards.
+    /// Erase the entire disk, including Podium.
     #[arg(long)]
     all: bool,
 }
@@ -105,14 +113,17 @@ struct Forgotten {
 /// Runs one of the commands.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Inspect(address) => waiting::inspect(&address),
-        Command::Setup(options) => waiting::set_up(&options),
+        Command::List(at) => list::run(dir, &at),
+        Command::Reboot(machine) => power(dir, &machine, "reboot", "rebooting"),
+        Command::Shutdown(machine) => power(dir, &machine, "shutdown", "shutting down"),
+        Command::Inspect(address) => maintenance::inspect(&address),
+        Command::Setup(options) => maintenance::set_up(&options),
         Command::Approve(options) => approve(dir, &options),
         Command::Config(machine) => apply::show(dir, &machine),
         Command::Apply(options) => apply::run(dir, &options),
         Command::Confirm(machine) => apply::confirm(dir, &machine),
-        Command::RecoveryKey { file } => waiting::make_recovery_key(&file),
-        Command::Unlock(options) => waiting::unlock(&options),
+        Command::RecoveryKey { file } => maintenance::make_recovery_key(&file),
+        Command::Unlock(options) => maintenance::unlock(&options),
     }
 }
 
@@ -123,7 +134,17 @@ pub(crate) fn read_config(path: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
-fn approve(dir: &Path, Approve { machine, fingerprint }: &Approve) -> anyhow::Result<()> {
+fn power(dir: &Path, machine: &MachineArgs, action: &str, doing: &str) -> anyhow::Result<()> {
+    let (api, name) = (machine.at.api(dir)?, &machine.machine);
+    ensure!(
+        text(&machine.read(&api)?, "/status/version") != "0.1.0",
+        "{name} runs Podium 0.1.0, which does not support remote {action}: upgrade it first"
+    );
+    api.send("POST", &format!("{}/reset?what={action}", machine.path()), &Value::Null)?;
+    output::tell(&json!({"machine": name, "action": action}), format!("{name} is {doing}"))
+}
+
+fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let mut object = machine.read(&api)?;
     let found = text(&object, "/spec/newcomer/fingerprint").to_owned();
@@ -132,7 +153,7 @@ fn approve(dir: &Path, Approve { machine, fingerprint }: &Approve) -> anyhow::Re
         "{name} does not wait for approval"
     );
     if let Some(expected) =
-        fingerprint.as_ref().filter(|it| !podium_peer::setup::is_same(it, &found))
+        fingerprint.as_ref().filter(|it| !podium_peer::maintenance::is_same(it, &found))
     {
         bail!("{name} has the fingerprint {found}, not {expected}");
     }
@@ -148,12 +169,12 @@ fn approve(dir: &Path, Approve { machine, fingerprint }: &Approve) -> anyhow::Re
 }
 
 /// Has a machine forget something.
-pub(crate) fn reset(dir: &Path, Reset { machine, what }: &Reset) -> anyhow::Result<()> {
+pub(crate) fn reset(dir: &Path, ResetArgs { machine, what }: &ResetArgs) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let word = match what {
-        Forgotten { images: true, .. } => "images",
-        Forgotten { state: true, .. } => "state",
-        Forgotten { .. } => "all",
+        WipeScope { images: true, .. } => "images",
+        WipeScope { state: true, .. } => "state",
+        WipeScope { .. } => "all",
     };
     let votes = votes(&machine.read(&api)?);
     let is_alone = api.items(NODES)?.len() == 1;

@@ -4,22 +4,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use podium_agent::{BoxFuture, PodVolumeUsage, StorageApi, StorageError, VolumeUsage};
-use podium_api::client::{Refusal, SharedClient};
+use podium_api::client::{ApiError, SharedClient};
 use podium_store::StoreHandle;
-use podium_telemetry::Page;
+use podium_telemetry::Exposition;
 use podium_types::{ObjectKey, Step};
 use serde_json::Value;
 
 /// A metric: its name behind `kubelet_volume_stats_`, what it says, and where that stands.
-type Figure = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
+type VolumeMetric = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
 
-const FIGURES: [Figure; 6] = [
-    ("capacity_bytes", "How large the volume of a claim is.", |it| it.bytes.total),
-    ("used_bytes", "How much of it is taken.", |it| it.bytes.used),
-    ("available_bytes", "How much of it can still be had.", |it| it.bytes.available),
-    ("inodes", "How many files it has room for.", |it| it.inodes.total),
-    ("inodes_used", "How many it has.", |it| it.inodes.used),
-    ("inodes_free", "How many more it can have.", |it| it.inodes.available),
+const FIGURES: [VolumeMetric; 6] = [
+    ("kubelet_volume_stats_capacity_bytes", "How large the volume of a claim is.", |it| {
+        it.bytes.total
+    }),
+    ("kubelet_volume_stats_used_bytes", "How much of it is taken.", |it| it.bytes.used),
+    ("kubelet_volume_stats_available_bytes", "How much of it can still be had.", |it| {
+        it.bytes.available
+    }),
+    ("kubelet_volume_stats_inodes", "How many files it has room for.", |it| it.inodes.total),
+    ("kubelet_volume_stats_inodes_used", "How many it has.", |it| it.inodes.used),
+    ("kubelet_volume_stats_inodes_free", "How many more it can have.", |it| it.inodes.available),
 ];
 
 /// Reads this member's replica, and asks the API as this node.
@@ -51,7 +55,7 @@ impl StorageApi for Storage {
     }
 }
 
-fn error_of(refusal: Refusal) -> StorageError {
+fn error_of(refusal: ApiError) -> StorageError {
     match refusal.reason.as_str() {
         "Conflict" | "AlreadyExists" => StorageError::Conflict,
         _ if refusal.may_pass() => StorageError::Unavailable(refusal.message),
@@ -60,13 +64,13 @@ fn error_of(refusal: Refusal) -> StorageError {
 }
 
 /// Writes how full each claim is, once however many pods have it.
-pub fn write_figures(page: &mut Page, volumes: &[PodVolumeUsage]) {
+pub fn write_figures(page: &mut Exposition, volumes: &[PodVolumeUsage]) {
     let claims: BTreeMap<(&str, &str), &VolumeUsage> = volumes
         .iter()
         .filter_map(|it| Some(((it.pod.namespace.as_str(), it.claim.as_deref()?), &it.usage)))
         .collect();
     for (name, help, figure) in FIGURES.into_iter().filter(|_| !claims.is_empty()) {
-        page.gauge(&format!("kubelet_volume_stats_{name}"), help);
+        page.gauge(name, help);
         for (&(namespace, claim), usage) in &claims {
             page.count(
                 &[("namespace", namespace), ("persistentvolumeclaim", claim)],

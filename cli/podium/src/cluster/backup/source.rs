@@ -5,17 +5,17 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use podium_backup::archive::Archive;
-use podium_backup::{Bucket, Key, Shelf};
-use podium_client::exit::Exit;
-use podium_tls::{Proxy, Trust};
+use podium_backup::{Bucket, Key, ObjectSource};
+use podium_client::exit::ExitReason;
+use podium_tls::{Proxy, TrustStore};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 
-const HEADING: &str = "Which bucket";
+const HEADING: &str = "S3 options";
 
 /// The key.
 #[derive(Debug, Args)]
 pub(crate) struct KeyFile {
-    /// The file of `podium backup key`.
+    /// Key file from `podium backup key`.
     #[arg(long, value_name = "FILE", default_value = "backup.key")]
     key: PathBuf,
 }
@@ -26,18 +26,18 @@ pub(crate) struct Source {
     /// A file, or `s3://BUCKET/PREFIX` with `$AWS_ACCESS_KEY_ID` and `$AWS_SECRET_ACCESS_KEY`.
     #[arg(value_name = "SOURCE")]
     from: String,
-    /// One by its name; the latest if left out.
+    /// Backup name. Defaults to the latest.
     #[arg(long, value_name = "NAME")]
     pub(super) backup: Option<String>,
     #[command(flatten)]
     key: KeyFile,
-    /// As `spec.s3.endpoint` of the BackupPlan. `$SSL_CERT_FILE` names its authority, if that is not public.
+    /// S3 endpoint, as in the BackupPlan's `spec.s3.endpoint`. Set `$SSL_CERT_FILE` for a private CA.
     #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL", help_heading = HEADING)]
     s3_endpoint: Option<String>,
-    /// As `spec.s3.region`.
+    /// S3 region, as in `spec.s3.region`.
     #[arg(long, value_name = "REGION", env = "AWS_REGION", default_value = "us-east-1", help_heading = HEADING)]
     s3_region: String,
-    /// As `spec.s3.virtualHosted`.
+    /// Use virtual-hosted-style URLs, as in `spec.s3.virtualHosted`.
     #[arg(long, help_heading = HEADING)]
     s3_virtual_hosted: bool,
 }
@@ -54,7 +54,7 @@ pub(super) fn read_key(file: &Path) -> anyhow::Result<Key> {
 }
 
 impl Source {
-    pub(super) fn open(&self) -> anyhow::Result<(Key, Box<dyn Shelf>)> {
+    pub(super) fn open(&self) -> anyhow::Result<(Key, Box<dyn ObjectSource>)> {
         let key = self.key.read()?;
         let Some(place) = self.from.strip_prefix("s3://") else {
             let file = std::fs::File::open(&self.from).with_context(|| self.from.clone())?;
@@ -65,7 +65,7 @@ impl Source {
             endpoint: self
                 .s3_endpoint
                 .clone()
-                .ok_or_else(|| Exit::Usage.because("a bucket needs --s3-endpoint"))?,
+                .ok_or_else(|| ExitReason::Usage.because("a bucket needs --s3-endpoint"))?,
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
             region: self.s3_region.clone(),
@@ -73,10 +73,11 @@ impl Source {
             ..BackupBucket::default()
         };
         let variable = |name: &str| {
-            std::env::var(name).map_err(|_| Exit::Usage.because(format!("a bucket needs ${name}")))
+            std::env::var(name)
+                .map_err(|_| ExitReason::Usage.because(format!("a bucket needs ${name}")))
         };
         let access = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
-        let client = podium_tls::http_client(Trust::system(), &Proxy::from_env()).build()?;
+        let client = podium_tls::http_client(TrustStore::system(), &Proxy::from_env()).build()?;
         let bucket = Bucket::new(client, &at, access, &key)?;
         Ok((key, Box::new(bucket)))
     }
