@@ -8,11 +8,11 @@
 use anyhow::Context as _;
 use podium_init::os_image::{Manifest, OsVersion, sections};
 
-use crate::initramfs::{self, Effort};
-use crate::newc::{self, Node, Tree};
-use crate::release::{built, os_release, podium_release};
+use crate::cpio::{self, Node, Tree};
+use crate::initramfs::{self, CompressionLevel};
+use crate::os_release::{build_id, built, os_release, podium_release};
 use crate::secure_boot::Signer;
-use crate::uki::{self, Parts};
+use crate::uki::{self, UkiSections};
 
 pub mod faulty;
 
@@ -26,14 +26,14 @@ pub struct Change {
     /// The machine's root file system, if it is another one. [`root`] gives what an image has.
     pub root: Option<Tree>,
     /// What is spoiled, if anything is.
-    pub damage: Option<Damage>,
+    pub damage: Option<Corruption>,
     /// Who signs it; the signature of the image before is none for this one.
     pub signer: Option<Signer>,
 }
 
 /// Damage that no check finds, because the image was made with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Damage {
+pub enum Corruption {
     /// The initramfs does not unpack.
     Initramfs,
 }
@@ -49,29 +49,31 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     let uname = text(".uname")?;
     let built = built(text(".osrel")?).context("the image does not say when it was built")?;
     let os_release = os_release(change.version, built);
-    let release = podium_release(change.version, uname, built);
-    let files = [("etc/os-release", &os_release), ("etc/podium-release", &release)];
     let file = |(path, text): (&str, &String)| {
         (path.to_owned(), Node::File(0o644, text.clone().into_bytes()))
     };
     let mut initramfs = match &change.root {
-        Some(root) => initramfs::pack(root, Effort::Small)?,
+        Some(root) => initramfs::pack(root, CompressionLevel::Small)?,
         None => section(".initrd")?.to_vec(),
     };
-    if change.damage == Some(Damage::Initramfs) {
+    if change.damage == Some(Corruption::Initramfs) {
         // Behind the head by which the kernel knows how it is compressed.
         initramfs.iter_mut().skip(4).take(512).for_each(|byte| *byte = !*byte);
     }
     initramfs.resize(initramfs.len().next_multiple_of(4), 0);
-    initramfs.extend(newc::write(&files.map(file).into()));
     let command_line = format!("{} {}", text(".cmdline")?, change.command_line);
-    uki::assemble(&Parts {
+    let kernel = section(".linux")?;
+    let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs]);
+    let release = podium_release(change.version, build, uname, built);
+    let files = [("etc/os-release", &os_release), ("etc/podium-release", &release)];
+    initramfs.extend(cpio::write(&files.map(file).into()));
+    uki::assemble(&UkiSections {
         stub,
-        manifest: &Manifest { version: change.version, ..known },
+        manifest: &Manifest { version: change.version, build: Some(build), ..known },
         command_line: command_line.trim_end(),
         os_release: &os_release,
         uname,
-        kernel: section(".linux")?,
+        kernel,
         initramfs: &initramfs,
         signer: change.signer.as_ref(),
     })
@@ -83,7 +85,7 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
 /// `uki` is no image of Podium.
 pub fn root(uki: &[u8]) -> anyhow::Result<Tree> {
     let archive = zstd::decode_all(section(uki, ".initrd")?).context("decompressing it")?;
-    Ok(newc::read(&archive)?)
+    Ok(cpio::read(&archive)?)
 }
 
 pub(crate) fn section<'a>(uki: &'a [u8], name: &str) -> anyhow::Result<&'a [u8]> {
@@ -100,7 +102,7 @@ mod tests {
 
     fn image(stub: &[u8], initramfs: &[u8]) -> Vec<u8> {
         let version = "0.1.0".parse().expect("a version");
-        uki::assemble(&Parts {
+        uki::assemble(&UkiSections {
             stub,
             manifest: &Manifest { version, architecture: "amd64".into(), ..Manifest::default() },
             command_line: "quiet",
@@ -120,7 +122,7 @@ mod tests {
         let tree: Tree = [("init", "one"), ("node", "two")]
             .map(|(path, text)| (path.to_owned(), file(text)))
             .into();
-        let uki = image(&stub, &initramfs::pack(&tree, Effort::Small).expect("packed"));
+        let uki = image(&stub, &initramfs::pack(&tree, CompressionLevel::Small).expect("packed"));
         let mut other = root(&uki).expect("its root");
         assert_eq!(other, tree);
         other.remove("init");
@@ -128,11 +130,25 @@ mod tests {
         let change = Change { root: Some(other.clone()), ..Change::default() };
         let derived = derive(&uki, &stub, &change).expect("derived");
         let initramfs = section(&derived, ".initrd").expect("a section");
-        let packed = initramfs::pack(&other, Effort::Small).expect("packed");
+        let packed = initramfs::pack(&other, CompressionLevel::Small).expect("packed");
         assert!(initramfs.starts_with(&packed));
         let said = Manifest::read(&derived).expect("an image").contents;
         let digest = <sha2::Sha256 as sha2::Digest>::digest(initramfs);
         assert_eq!(said.get(".initrd"), Some(&digest.into()));
+    }
+
+    #[test]
+    fn build_id_follows_the_contents_and_is_known_to_the_booted_image() {
+        let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
+        let build = |initramfs: &[u8]| {
+            let uki = derive(&image(&stub, initramfs), &stub, &Change::default()).expect("derived");
+            let build = Manifest::read(&uki).expect("an image").build.expect("a build ID");
+            let files = String::from_utf8_lossy(section(&uki, ".initrd").expect("a section"));
+            assert!(files.contains(&format!("\nbuild={build}\n")));
+            build
+        };
+        assert_eq!(build(b"one module"), build(b"one module"));
+        assert_ne!(build(b"one module"), build(b"two modules"));
     }
 
     #[test]
@@ -152,7 +168,7 @@ mod tests {
         let initramfs = of(&derived, ".initrd");
         assert!(initramfs.starts_with("an archive\x00\x00070701"), "{initramfs}");
         assert!(initramfs.contains("version=0.2.0\nkernel=6.12\nbuilt=7\n"));
-        let damage = Some(Damage::Initramfs);
+        let damage = Some(Corruption::Initramfs);
         let damaged = derive(&uki, &stub, &Change { damage, ..change }).expect("derived");
         assert!(!of(&damaged, ".initrd").contains("an archive"));
         let sums = |image: &[u8]| Manifest::read(image).expect("an image").contents;

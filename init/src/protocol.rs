@@ -29,7 +29,7 @@ pub use client::{Client, ClientError, Events};
 /// Where PID 1 listens. Only root may connect.
 pub const SOCKET: &str = "/run/podium/init.sock";
 /// The version of this protocol.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 
 /// What a program may ask of PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,14 +85,14 @@ pub enum Request {
         dry_run: bool,
     },
     /// Stop the pods, wipe the disk, and reboot.
-    Reset(Wipe),
+    Reset(WipeScope),
     /// Load this module of the image, behind those that it needs. Answered by [`Reply::Accepted`] when the kernel has it.
     LoadModule(String),
 }
 
 /// What a machine forgets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wipe {
+pub enum WipeScope {
     /// Who it is, its config, and all that pods have written.
     State,
     /// That, and Podium: the disk is blank afterwards.
@@ -101,7 +101,7 @@ pub enum Wipe {
 
 /// What a machine does with a config.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
+pub struct ConfigPlan {
     /// What the config is called.
     pub digest: String,
     /// The fields that differ; or, of a first config, a sentence. Empty if nothing is done.
@@ -125,7 +125,7 @@ pub enum Reply {
     /// To [`Request::GetConfigText`].
     Text(String),
     /// To [`Request::Configure`].
-    Plan(Plan),
+    Plan(ConfigPlan),
 }
 
 /// What PID 1 tells its subscribers, unasked.
@@ -433,4 +433,19 @@ pub struct NodeStatus {
     pub last_exit: Option<String>,
     /// What it last said about itself.
     pub report: Option<NodeReport>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn init_protocol_format_matches_its_fixtures() {
+        podium_formats::Format::new("init-protocol", VERSION.into())
+            .within_one_image()
+            .postcard::<Request>("request")
+            .postcard::<Reply>("reply")
+            .postcard::<Event>("event")
+            .check();
+    }
 }

@@ -10,32 +10,35 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use podium_client::exit::{self, Exit};
+use podium_client::exit::{self, ExitReason};
 
-use cluster::{form, machine, new};
+use cluster::{bootstrap, machine, new};
 
 mod cluster;
 mod config;
 mod connect;
+#[cfg(test)]
+mod doc_tests;
+mod help;
 mod image;
 mod kubeconfig_merge;
 mod manual;
 mod output;
-#[cfg(test)]
-mod pages;
 mod progress;
 mod publish;
 mod rig;
 mod secret;
+#[cfg(test)]
+mod surface;
 
-/// Build Podium's image, and run clusters of it.
+/// Build Podium images and manage Podium clusters.
 #[derive(Debug, Parser)]
-#[command(version, disable_help_subcommand = true, after_long_help = exit::HELP)]
+#[command(version, after_long_help = exit::HELP)]
 struct Arguments {
-    /// Where clusters, images and downloads are kept.
+    /// Directory for local clusters, images and downloads.
     #[arg(long, global = true, default_value = ".podium", env = "PODIUM_DIR")]
     dir: PathBuf,
-    /// The form of the result.
+    /// Output format.
     #[arg(long, short, global = true, value_enum, default_value = "text", value_name = "FORMAT")]
     output: output::Format,
     #[command(subcommand)]
@@ -46,46 +49,47 @@ struct Arguments {
 enum Command {
     #[command(flatten)]
     Any(cluster::Command),
-    /// Set a machine up, let it in, change its config, or open its disk.
+    /// List, set up, configure and reboot machines.
     #[command(subcommand)]
     Machine(machine::Command),
-    /// Check machine config files.
+    /// Validate machine config files.
     #[command(subcommand)]
     Config(config::Command),
-    /// Have a machine forget its images, or who it is, or Podium.
-    Reset(machine::Reset),
-    /// Have the machines that there are form a cluster, fewer than their config expects.
-    Form(form::Options),
-    /// Make a cluster's secrets, or run one of the other commands for clusters and rigs.
+    /// Destructive: wipe a machine's container images, state or entire disk.
+    Reset(machine::ResetArgs),
+    /// Bootstrap a cluster with fewer machines than its config expects.
+    #[command(visible_alias = "bootstrap")]
+    Form(bootstrap::Options),
+    /// Generate secrets and machine configs for a new cluster.
     #[command(subcommand)]
     Cluster(Cluster),
     #[command(flatten)]
     Rig(rig::Command),
-    /// Build the operating system's image.
+    /// Build, sign and convert OS images.
     #[command(subcommand)]
     Image(image::Command),
-    /// Gather what a cluster needs without internet: its image, this program, manifests and their images.
-    Bundle(publish::Bundle),
-    /// Make a release of images that are built: all their forms, checksums, signatures, bills of materials.
-    Release(publish::Release),
-    /// Print what has your shell complete commands: `source <(podium completion bash)`.
+    /// Bundle the OS image, CLI, manifests and container images for offline use.
+    Bundle(publish::BundleArgs),
+    /// Package built images as a release with checksums, signatures and SBOMs.
+    Release(publish::ReleaseArgs),
+    /// Print a shell completion script.
     Completion {
-        /// Which shell.
+        /// Target shell.
         shell: clap_complete::Shell,
     },
-    /// Write the manual's pages, one for each command.
+    /// Write a man page for each command.
     Man {
-        /// Where to, such as `~/.local/share/man/man1`.
+        /// Output directory, such as `~/.local/share/man/man1`.
         folder: PathBuf,
     },
     /// Own a rig's processes (started by `up` and `snapshot load`).
     #[command(hide = true, subcommand)]
-    Supervise(rig::supervise::Beginning),
+    Supervise(rig::supervise::StartMode),
 }
 
 #[derive(Debug, Subcommand)]
 enum Cluster {
-    /// Make a token, an administrator's key, and the machine config that every machine of the cluster boots with.
+    /// Generate a join token, an admin key and machine configs for a new cluster.
     New(new::Options),
     #[command(flatten)]
     Any(cluster::Command),
@@ -94,14 +98,14 @@ enum Cluster {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = help::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     output::choose(arguments.output);
     let Err(error) = run(&arguments.dir, arguments.command) else { return ExitCode::SUCCESS };
     let words = format!("{error:#}");
     if !words.is_empty() {
         progress::note(format!("podium: {words}"));
     }
-    ExitCode::from(Exit::of(&error) as u8)
+    ExitCode::from(ExitReason::of(&error) as u8)
 }
 
 fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
@@ -111,7 +115,7 @@ fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Machine(command) => machine::run(dir, command),
         Command::Config(command) => config::run(&command),
         Command::Reset(options) => machine::reset(dir, &options),
-        Command::Form(options) => form::run(&options),
+        Command::Form(options) => bootstrap::run(&options),
         Command::Cluster(Cluster::New(options)) => new::run(dir, &options),
         Command::Image(command) => image::run(dir, command),
         Command::Bundle(options) => publish::bundle(dir, options),

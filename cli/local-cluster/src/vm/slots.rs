@@ -2,10 +2,10 @@
 
 use std::io::Write as _;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use podium_image::disk::ESP_START;
 use podium_init::os_image::OsVersion;
-use podium_init::slots::{Partition, Rename, Tries};
+use podium_init::slots::{BootCounter, Partition, Rename};
 
 use super::Vm;
 
@@ -14,12 +14,17 @@ impl Vm {
     ///
     /// # Errors
     /// It is on, or its disk does not take the image.
-    pub fn put(&mut self, version: OsVersion, image: &[u8], tries: Tries) -> anyhow::Result<()> {
+    pub fn put(
+        &mut self,
+        version: OsVersion,
+        image: &[u8],
+        tries: BootCounter,
+    ) -> anyhow::Result<()> {
         let mut file = tempfile::tempfile()?;
         file.write_all(image)?;
         let mut partition = self.slots()?;
-        partition.stage(version, &file)?;
-        Ok(partition.rename(&[Rename { version, tries: Some(tries) }])?)
+        let image = partition.stage(version, &file)?;
+        Ok(partition.rename(&[Rename { image, tries: Some(tries) }])?)
     }
 
     /// Makes a version of the machine, which is off, one to fall back to, as if it had served.
@@ -27,7 +32,10 @@ impl Vm {
     /// # Errors
     /// It is on, or its disk has no such version.
     pub fn bless(&mut self, version: OsVersion) -> anyhow::Result<()> {
-        Ok(self.slots()?.rename(&[Rename { version, tries: None }])?)
+        let mut partition = self.slots()?;
+        let slot = partition.slots().iter().find(|slot| slot.image.version == version);
+        let image = slot.with_context(|| format!("no slot has version {version}"))?.image;
+        Ok(partition.rename(&[Rename { image, tries: None }])?)
     }
 
     fn slots(&mut self) -> anyhow::Result<Partition> {

@@ -11,14 +11,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use podium_client::conditions::is_ready;
-use podium_client::exit::Exit;
-use podium_client::https::Answer;
+use podium_client::exit::ExitReason;
+use podium_client::https::HttpResponse;
 use podium_image::checksum;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, leader, text, votes};
 use crate::connect::api::{self, escaped};
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
@@ -36,45 +36,45 @@ const LOOK: Duration = Duration::from_secs(1);
 /// What the machines are to run. Without any of it: how far they are.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The image's file; beside it may be its signature, with the same name and `.sig`.
+    /// OS image file. Its signature is read from `FILE.sig` if that exists.
     #[arg(conflicts_with_all = ["url", "image", "apply", "back"])]
     file: Option<PathBuf>,
-    /// Where the machines find the image, by https.
+    /// HTTPS URL from which machines download the image.
     #[arg(long, requires = "digest", conflicts_with_all = ["image", "apply", "back"])]
     url: Option<String>,
-    /// What is at the URL: `sha256:…`.
+    /// Digest of the image at `--url`: `sha256:…`.
     #[arg(long, requires = "url")]
     digest: Option<String>,
-    /// Where the machines find the image in a registry: `registry.example/podium:0.2.0@sha256:…`.
+    /// Registry reference of the image: `registry.example/podium:0.2.0@sha256:…`.
     #[arg(long, conflicts_with_all = ["apply", "back"])]
     image: Option<String>,
-    /// Its version, if the name does not say it: `0.2.0`.
+    /// Version of the image, if its URL or reference does not contain it.
     #[arg(long)]
     release: Option<String>,
-    /// The signature of an image that is elsewhere, in base64.
+    /// Base64 signature for `--url` or `--image`.
     #[arg(long)]
     signature: Option<String>,
-    /// Only put it on the machines, to be booted later.
+    /// Stage the image on all machines without rebooting.
     #[arg(long)]
     stage: bool,
-    /// Boot what was staged.
+    /// Reboot into the staged image.
     #[arg(long, conflicts_with = "back")]
     apply: bool,
-    /// Go back to the version before.
-    #[arg(long)]
+    /// Roll back to the previous image.
+    #[arg(long, visible_alias = "rollback")]
     back: bool,
-    /// How many machines may be away at once; of those that keep the cluster's state always one.
+    /// Maximum number of machines down at once. Voters always reboot one at a time.
     #[arg(long)]
     max_unavailable: Option<u16>,
-    /// Do not wait until it is done.
+    /// Return without waiting for completion.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    at: Where,
+    at: ClusterArgs,
 }
 
 /// A version, and its image as the object has it.
-struct Wanted {
+struct TargetVersion {
     version: String,
     image: Value,
 }
@@ -124,7 +124,11 @@ fn write(api: &Api, object: &Value) -> anyhow::Result<i64> {
 }
 
 /// The object as it shall be; without `wanted` what it asks for already is to be booted.
-fn ask(present: Option<Value>, wanted: Option<Wanted>, options: &Options) -> anyhow::Result<Value> {
+fn ask(
+    present: Option<Value>,
+    wanted: Option<TargetVersion>,
+    options: &Options,
+) -> anyhow::Result<Value> {
     ensure!(
         present.is_some() || wanted.is_some(),
         "nothing was staged: `podium upgrade FILE --stage` does that"
@@ -132,7 +136,7 @@ fn ask(present: Option<Value>, wanted: Option<Wanted>, options: &Options) -> any
     let mut object = present.unwrap_or_else(|| {
         json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"}})
     });
-    if let Some(Wanted { version, image }) = wanted {
+    if let Some(TargetVersion { version, image }) = wanted {
         object["spec"]["version"] = json!(version);
         object["spec"]["image"] = image;
     }
@@ -147,14 +151,17 @@ fn ask(present: Option<Value>, wanted: Option<Wanted>, options: &Options) -> any
 }
 
 /// What the object says that the machines ran before.
-fn before(present: Option<&Value>) -> anyhow::Result<Wanted> {
+fn before(present: Option<&Value>) -> anyhow::Result<TargetVersion> {
     let before = present.and_then(|present| present.pointer("/status/before"));
     let before = before.context("the cluster has had no version before this one")?;
-    Ok(Wanted { version: text(before, "/version").to_owned(), image: before["image"].clone() })
+    Ok(TargetVersion {
+        version: text(before, "/version").to_owned(),
+        image: before["image"].clone(),
+    })
 }
 
 /// An image that the machines fetch by themselves.
-fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<Wanted> {
+fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<TargetVersion> {
     let digest = match &options.digest {
         Some(digest) => digest.clone(),
         None => {
@@ -168,7 +175,7 @@ fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<Wante
     if let Some(signature) = &options.signature {
         image["signature"] = json!(signature);
     }
-    Ok(Wanted { version, image })
+    Ok(TargetVersion { version, image })
 }
 
 /// The last three numbers with dots between them: `0.2.0` of `podium-0.2.0.efi`.
@@ -182,7 +189,7 @@ fn version_in(name: &str) -> Option<String> {
 }
 
 /// Gives the file to a machine, which checks it and says which version it is.
-fn hand_over(api: &Api, file: &Path) -> anyhow::Result<Wanted> {
+fn hand_over(api: &Api, file: &Path) -> anyhow::Result<TargetVersion> {
     let digest = format!("sha256:{}", progress::during("reading the image", || checksum(file))?);
     let mut signature = file.as_os_str().to_owned();
     signature.push(".sig");
@@ -203,7 +210,7 @@ fn hand_over(api: &Api, file: &Path) -> anyhow::Result<Wanted> {
     if let Some(signature) = signature {
         image["signature"] = json!(signature);
     }
-    Ok(Wanted { version, image })
+    Ok(TargetVersion { version, image })
 }
 
 /// The machine that is missed least while it writes: a worker, or else one that does not lead.
@@ -238,7 +245,7 @@ fn upload(
 }
 
 /// Whether a machine has taken an image; if not, each of its reasons is a line.
-fn taken(machine: &str, answer: &Answer) -> anyhow::Result<()> {
+fn taken(machine: &str, answer: &HttpResponse) -> anyhow::Result<()> {
     let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
     let causes = status.pointer("/details/causes").and_then(Value::as_array);
     match causes.filter(|causes| answer.status == 422 && !causes.is_empty()) {
@@ -260,7 +267,7 @@ fn version_on(api: &Api, machine: &str, digest: &str) -> anyhow::Result<String> 
         Ok(slot.map(|slot| text(slot, "/version").to_owned()))
     })?;
     let late = format!("{machine} does not say that it has the image; `podium logs {machine}` may");
-    version.ok_or_else(|| Exit::Late.because(late))
+    version.ok_or_else(|| ExitReason::Late.because(late))
 }
 
 /// Tells how it goes, and gives how it has ended.
@@ -331,6 +338,7 @@ fn draw(object: Option<&Value>, machines: &[Value]) -> String {
         let version = version.unwrap_or(text(machine, "/status/version"));
         let other = match os("other/version") {
             "" => String::new(),
+            other if other == version => "another build in the other slot".to_owned(),
             other => format!("{other} in the other slot"),
         };
         let phase = match os("phase") {
@@ -426,7 +434,7 @@ n3       0.1.0
         let cause =
             json!({"reason": "firmware", "message": "none; podium down, then podium up --uefi"});
         let body = json!({"details": {"causes": [cause]}}).to_string().into_bytes();
-        let refused = taken("n1", &Answer { status: 422, body }).expect_err("refused");
+        let refused = taken("n1", &HttpResponse { status: 422, body }).expect_err("refused");
         let expected = "n1 refuses the image\n  firmware: none; podium down, then podium up --uefi";
         assert_eq!(refused.to_string(), expected);
     }

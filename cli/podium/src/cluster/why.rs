@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use clap::Args;
-use podium_client::exit::Exit;
+use podium_client::exit::ExitReason;
 use serde_json::{Value, json};
 
 use super::objects::{list, text};
 use crate::connect::api::escaped;
-use crate::connect::{Api, Where};
+use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 const GROUP: &str = "/apis/podium.dev/v1";
@@ -17,7 +17,7 @@ const SYSTEM: &str = "kube-system";
 /// The worst first.
 const SEVERITIES: [&str; 4] = ["Critical", "Warning", "Waiting", "Fine"];
 /// What a name alone may be of.
-const GUESSES: [&str; 9] = [
+const GUESSES: [&str; 12] = [
     "deployment",
     "statefulset",
     "daemonset",
@@ -25,15 +25,22 @@ const GUESSES: [&str; 9] = [
     "job",
     "pod",
     "service",
+    "ingress",
+    "gateway",
+    "httproute",
     "persistentvolumeclaim",
     "node",
 ];
-/// kubectl's short names.
-const SHORT: [(&str, &str); 12] = [
+/// kubectl's short names, and names that are not a kind plus `s`.
+const SHORT: [(&str, &str); 16] = [
     ("cj", "cronjob"),
     ("claim", "persistentvolumeclaim"),
     ("deploy", "deployment"),
     ("ds", "daemonset"),
+    ("gtw", "gateway"),
+    ("ing", "ingress"),
+    ("ingress", "ingress"),
+    ("ingresses", "ingress"),
     ("no", "node"),
     ("ns", "namespace"),
     ("po", "pod"),
@@ -57,18 +64,20 @@ const OF_THE_CLUSTER: [&str; 8] = [
 /// About what.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// `KIND/NAME`, `KIND NAME`, a name alone, `upgrade`, `voters`, `controllers` or `pod-network`; all that is wrong if left out.
-    #[arg(value_name = "OBJECT", num_args = 0..=2)]
+    /// `KIND/NAME`, `KIND NAME`, `NAME`, `upgrade`, `voters`, `controllers` or `pod-network`. If omitted, all problems are listed.
+    #[arg(value_name = "OBJECT", num_args = 0..=2, conflicts_with = "all-namespaces")]
     about: Vec<String>,
-    /// Of the object; the context's if left out. Without an object: only this one.
+    /// Namespace of the object (defaults to the context's). Without an object, list only this namespace's problems.
     #[arg(long, short)]
     namespace: Option<String>,
     #[command(flatten)]
-    at: Where,
+    _all: super::AllNamespaces,
+    #[command(flatten)]
+    at: ClusterArgs,
 }
 
 /// A kind in lower case, and a name.
-type Named = (String, String);
+type ObjectRef = (String, String);
 
 /// Asks, tells, and ends with a code that says whether something is wrong.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -80,20 +89,20 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let namespace = namespace.unwrap_or(api.namespace());
     let Some(trouble) = worst(&api, namespace, &meant)? else {
         let about = options.about.join(" ");
-        return Err(Exit::NotFound.because(format!(
+        return Err(ExitReason::NotFound.because(format!(
             "there is no {about} that could be asked about (in namespace {namespace}); `podium why` alone says all that is wrong"
         )));
     };
     output::tell(&trouble, words(&trouble, ""))?;
     match text(&trouble, "/severity") {
         "Fine" => Ok(()),
-        "Waiting" => Err(Exit::Late.because("")),
-        _ => Err(Exit::Trouble.because("")),
+        "Waiting" => Err(ExitReason::Late.because("")),
+        _ => Err(ExitReason::Trouble.because("")),
     }
 }
 
 /// All that the words may mean; nothing without words.
-fn meant(words: &[String]) -> anyhow::Result<Vec<Named>> {
+fn meant(words: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
     let words: Vec<&str> = words.iter().flat_map(|it| it.split('/')).collect();
     let named = |kind: &str, name: &str| (kind.to_owned(), name.to_owned());
     Ok(match words[..] {
@@ -110,11 +119,13 @@ fn meant(words: &[String]) -> anyhow::Result<Vec<Named>> {
                 (None, None) => vec![named(&kind, name)],
             }
         }
-        _ => return Err(Exit::Usage.because("name one object: KIND/NAME, KIND NAME, or NAME")),
+        _ => {
+            return Err(ExitReason::Usage.because("name one object: KIND/NAME, KIND NAME, or NAME"));
+        }
     })
 }
 
-fn path(namespace: &str, (kind, name): &Named) -> String {
+fn path(namespace: &str, (kind, name): &ObjectRef) -> String {
     let namespace = match &**kind {
         "namespace" => name,
         kind if OF_THE_CLUSTER.contains(&kind) => SYSTEM,
@@ -128,13 +139,13 @@ fn path(namespace: &str, (kind, name): &Named) -> String {
 }
 
 /// Of those that are there, the one that is worst off. That a guess may not be asked about is no refusal, unless none may.
-fn worst(api: &Api, namespace: &str, meant: &[Named]) -> anyhow::Result<Option<Value>> {
+fn worst(api: &Api, namespace: &str, meant: &[ObjectRef]) -> anyhow::Result<Option<Value>> {
     let (mut found, mut denied) = (Vec::new(), Vec::new());
     for named in meant {
         match api.read(&path(namespace, named)) {
             Ok(trouble) => found.push(trouble),
-            Err(error) if Exit::of(&error) == Exit::NotFound => {}
-            Err(error) if Exit::of(&error) == Exit::Denied => denied.push(error),
+            Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {}
+            Err(error) if ExitReason::of(&error) == ExitReason::Denied => denied.push(error),
             Err(error) => return Err(error),
         }
     }
@@ -157,7 +168,7 @@ fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     let (found, place) = match namespace {
         Some(namespace) => within(namespace)?,
         None => match api.read(&format!("{GROUP}/troubles")) {
-            Err(error) if Exit::of(&error) == Exit::Denied => within(api.namespace())?,
+            Err(error) if ExitReason::of(&error) == ExitReason::Denied => within(api.namespace())?,
             list => (list?, String::new()),
         },
     };
@@ -173,7 +184,7 @@ fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     parts.extend((more > 0).then(|| format!("{more} more are left out.\n")));
     parts.extend((!is_wrong).then(|| format!("Nothing is wrong{place}.\n")));
     output::tell(&json!({"troubles": troubles, "more": more}), parts.join("\n"))?;
-    if is_wrong { Err(Exit::Trouble.because("")) } else { Ok(()) }
+    if is_wrong { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
 }
 
 /// `place` is where it is, if the reader has not said that.
@@ -200,6 +211,7 @@ mod tests {
         for (line, expected) in [
             ("deploy/web", "shop/troubles/deployment.web"),
             ("Deployments.apps web", "shop/troubles/deployment.web"),
+            ("ingresses/web", "shop/troubles/ingress.web"),
             ("ds logs", "shop/troubles/daemonset.logs"),
             ("nodes/n2", "kube-system/troubles/node.n2"),
             ("ns old", "old/troubles/namespace.old"),

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use clap::Args;
 use podium_local_cluster::layout::Layout;
-use podium_local_cluster::links::End;
+use podium_local_cluster::links::LinkEnd;
 use serde_json::json;
 
-use crate::rig::Name;
+use crate::rig::NameArgs;
 use crate::rig::control::{self, Event, Request};
 use crate::{output, progress};
 
@@ -21,13 +21,13 @@ const PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    name: Name,
-    /// Between whom: machines, or `host`; everybody if left out.
-    between: Vec<End>,
-    /// The file to write, in libpcap's format.
+    name: NameArgs,
+    /// Machine names or `host`. Defaults to all traffic.
+    between: Vec<LinkEnd>,
+    /// Output file in pcap format.
     #[arg(long, default_value = "podium.pcap")]
     out: PathBuf,
-    /// For how long; until Ctrl-C if left out.
+    /// Capture duration. Defaults to until Ctrl-C.
     #[arg(long)]
     seconds: Option<u64>,
 }

@@ -7,18 +7,18 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::layout::Layout;
-use podium_local_cluster::links::{self, End, LinkFault, parse_machine};
+use podium_local_cluster::links::{self, LinkEnd, LinkFault, parse_machine};
 use serde_json::json;
 
 use crate::output;
-use crate::rig::Name;
+use crate::rig::NameArgs;
 use crate::rig::control::{self, Event, Request};
 
 /// Of which cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    name: Name,
+    name: NameArgs,
     #[command(subcommand)]
     kind: Kind,
 }
@@ -26,108 +26,108 @@ pub(crate) struct Options {
 /// Machines are called n1, n2, n3…; `host` is the host as they see it: registry, DHCP, and the way to their API.
 #[derive(Debug, Subcommand)]
 enum Kind {
-    /// Links: nothing passes.
+    /// Drop all traffic on a link.
     Cut(Link),
-    /// Links: everything is late.
+    /// Add latency to a link.
     Delay {
         #[command(flatten)]
         link: Link,
-        /// By this much: 100ms, 2s.
+        /// Latency, such as 100ms or 2s.
         #[arg(value_parser = duration)]
         delay: Duration,
-        /// And by up to this much more, each frame by an amount of its own.
+        /// Maximum random extra latency per frame.
         #[arg(long, value_parser = duration, default_value = "0ms")]
         jitter: Duration,
     },
-    /// Links: some frames are lost.
-    Loss(Rated),
-    /// Links: some frames come twice.
-    Duplicate(Rated),
-    /// Links: some frames are overtaken by later ones.
-    Reorder(Rated),
-    /// Links: larger packets vanish, and nobody is told.
+    /// Drop a share of the frames on a link.
+    Loss(LinkRateArgs),
+    /// Duplicate a share of the frames on a link.
+    Duplicate(LinkRateArgs),
+    /// Reorder a share of the frames on a link.
+    Reorder(LinkRateArgs),
+    /// Silently drop packets above a size (an MTU black hole).
     Mtu {
         #[command(flatten)]
         link: Link,
-        /// The largest that passes: 1400.
+        /// Largest packet size that passes, such as 1400.
         bytes: u16,
     },
-    /// Split the machines into groups that do not reach each other: `partition n1 n2,n3`.
+    /// Partition the network into groups of machines.
     Partition {
-        /// Groups; the machines that none names are one more. The host is reached by all, unless a group names it.
+        /// Comma-separated groups. Unlisted machines form one more. All groups reach the host unless one lists `host`.
         #[arg(required = true, value_parser = group)]
         groups: Vec<Group>,
     },
-    /// Cut a machine off from the others and from the host.
+    /// Disconnect a machine from all others and from the host.
     Isolate {
         /// The machine.
         #[arg(value_parser = machine)]
         machine: u16,
     },
-    /// Make links good again: all of them, those of one machine, or those between two.
+    /// Remove link faults: all, one machine's, or those between two machines.
     Heal {
-        /// One end.
-        from: Option<End>,
-        /// The other.
-        to: Option<End>,
+        /// One end of the link.
+        from: Option<LinkEnd>,
+        /// The other end.
+        to: Option<LinkEnd>,
     },
-    /// Stop a machine's processors; the world goes on without it.
+    /// Pause a machine's CPUs.
     Pause(Machine),
-    /// Let a paused machine go on.
+    /// Resume a paused machine.
     Resume(Machine),
     /// Cut a machine's power.
     PowerOff(Machine),
-    /// Switch a machine on.
+    /// Power a machine on.
     PowerOn(Machine),
-    /// Cut a machine's power and switch it on again.
+    /// Power-cycle a machine.
     Reset(Machine),
-    /// Set the hardware clock that a machine finds at its next boots.
+    /// Set a machine's hardware clock for subsequent boots.
     Clock {
         /// The machine.
         #[arg(value_parser = machine)]
         machine: u16,
-        /// 1970-01-01, or 2030-01-31T12:00:00, in UTC; `now` for the rig's time.
+        /// UTC time, such as 1970-01-01 or 2030-01-31T12:00:00, or `now` for the cluster's time.
         time: String,
     },
-    /// Set the time that machines are told, and find at their next boots.
+    /// Shift the time server, and the hardware clocks for subsequent boots.
     Time {
-        /// From the host's time on: 1d, 90s, -2h; `now` for the host's time, `silent` to tell none.
+        /// Offset from the host's time, such as 1d, 90s or -2h; `now` for none; `silent` to stop responding.
         #[arg(value_parser = time, allow_hyphen_values = true)]
-        time: Time,
+        time: ClockOffset,
     },
-    /// Tell one machine another time than the others, which it follows within a minute.
+    /// Skew one machine's clock. Takes effect within a minute.
     Skew {
         /// The machine.
         #[arg(value_parser = machine)]
         machine: u16,
-        /// From the rig's time on: 5m, -90s; `now` for the rig's time.
+        /// Offset from the cluster's time, such as 5m or -90s; `now` for none.
         #[arg(value_parser = offset, allow_hyphen_values = true)]
         by: i64,
     },
-    /// Make the machines' nameserver silent.
-    SilentNames(Undo),
-    /// Make a machine's disk slow.
+    /// Stop the upstream DNS server from responding.
+    SilentNames(HealArgs),
+    /// Throttle a machine's disk.
     SlowDisk {
         #[command(flatten)]
         machine: Machine,
-        /// How many reads and writes it does in a second.
+        /// I/O operations per second.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         requests: u32,
         #[command(flatten)]
-        undo: Undo,
+        undo: HealArgs,
     },
-    /// Give a machine, from its next boot on, a network card for which there is no driver.
+    /// Add a network interface without a driver at the machine's next boot.
     StrangeCard {
         #[command(flatten)]
         machine: Machine,
         #[command(flatten)]
-        undo: Undo,
+        undo: HealArgs,
     },
-    /// Give a machine, which must be off, a blank disk.
+    /// Destructive: replace a powered-off machine's disk with a blank one.
     ReplaceDisk(Machine),
-    /// Give every machine another address, which it learns at its next boot.
+    /// Assign every machine a new address at its next boot.
     Readdress,
-    /// Show which links are not good.
+    /// List active link faults.
     List,
 }
 
@@ -139,43 +139,43 @@ struct Machine {
 }
 
 #[derive(Debug, Args)]
-struct Undo {
-    /// End this fault.
+struct HealArgs {
+    /// Remove this fault.
     #[arg(long)]
     heal: bool,
 }
 
 #[derive(Debug, Args)]
 struct Link {
-    /// One end.
-    from: End,
-    /// The other; `all` for every other machine.
+    /// One end of the link.
+    from: LinkEnd,
+    /// The other end, or `all` for every other machine.
     #[arg(value_parser = other)]
-    to: Other,
-    /// Only what goes from the one to the other.
+    to: LinkPeer,
+    /// Affect only traffic from FROM to TO.
     #[arg(long)]
     one_way: bool,
 }
 
 #[derive(Debug, Args)]
-struct Rated {
+struct LinkRateArgs {
     #[command(flatten)]
     link: Link,
-    /// Of all frames: 10%, 0.5%.
+    /// Share of frames, such as 10% or 0.5%.
     #[arg(value_parser = per_mille)]
     rate: u16,
 }
 
 /// A link's second end; `None` means all machines.
 #[derive(Clone, Copy, Debug)]
-struct Other(Option<End>);
+struct LinkPeer(Option<LinkEnd>);
 
 /// Milliseconds from the host's time; `None`: nobody is told.
 #[derive(Clone, Copy, Debug)]
-struct Time(Option<i64>);
+struct ClockOffset(Option<i64>);
 
 #[derive(Clone, Debug)]
-struct Group(Vec<End>);
+struct Group(Vec<LinkEnd>);
 
 impl Link {
     fn path(&self) -> links::Path {
@@ -240,16 +240,16 @@ fn machine(text: &str) -> anyhow::Result<u16> {
     parse_machine(text)
 }
 
-fn other(text: &str) -> anyhow::Result<Other> {
-    if text == "all" { Ok(Other(None)) } else { Ok(Other(Some(text.parse()?))) }
+fn other(text: &str) -> anyhow::Result<LinkPeer> {
+    if text == "all" { Ok(LinkPeer(None)) } else { Ok(LinkPeer(Some(text.parse()?))) }
 }
 
 fn group(text: &str) -> anyhow::Result<Group> {
     Ok(Group(text.split(',').map(str::parse).collect::<anyhow::Result<_>>()?))
 }
 
-fn time(text: &str) -> anyhow::Result<Time> {
-    Ok(Time((text != "silent").then(|| offset(text)).transpose()?))
+fn time(text: &str) -> anyhow::Result<ClockOffset> {
+    Ok(ClockOffset((text != "silent").then(|| offset(text)).transpose()?))
 }
 
 /// `90s`, `-2h` or `now`, in milliseconds.
@@ -294,24 +294,24 @@ mod tests {
     use clap::Parser;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct FaultCommandLine {
         #[command(flatten)]
         options: Options,
     }
 
     fn parsed(words: &str) -> Fault {
-        let line = Line::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
+        let line = FaultCommandLine::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
         fault(line.expect(words).options.kind).expect("a fault")
     }
 
-    const N1: End = End::Machine(0);
-    const N2: End = End::Machine(1);
+    const N1: LinkEnd = LinkEnd::Machine(0);
+    const N2: LinkEnd = LinkEnd::Machine(1);
 
     #[test]
     fn what_an_operator_writes_is_what_happens() {
         let both = links::Path { from: N1, to: Some(N2), one_way: false };
         let all = links::Path { from: N1, to: None, one_way: true };
-        let host = links::Path { from: N1, to: Some(End::Host), one_way: false };
+        let host = links::Path { from: N1, to: Some(LinkEnd::Host), one_way: false };
         let (delay, jitter) = (Duration::from_millis(1500), Duration::from_millis(20));
         for (words, expected) in [
             ("cut n1 n2", Fault::Link(LinkFault::Cut(both))),
@@ -324,7 +324,7 @@ mod tests {
             ),
             (
                 "partition n1 n2,host",
-                Fault::Link(LinkFault::Partition(vec![vec![N1], vec![N2, End::Host]])),
+                Fault::Link(LinkFault::Partition(vec![vec![N1], vec![N2, LinkEnd::Host]])),
             ),
             ("heal", Fault::Link(LinkFault::Heal(None))),
             ("heal n1 n2", Fault::Link(LinkFault::Heal(Some(both)))),
@@ -349,7 +349,8 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         for words in ["cut n1", "cut n1 3", "delay n1 n2 fast", "loss n1 n2 101%", "pause host"] {
-            let line = Line::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
+            let line =
+                FaultCommandLine::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
             assert!(line.is_err(), "{words}");
         }
     }

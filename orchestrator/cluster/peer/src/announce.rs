@@ -60,7 +60,7 @@ pub(crate) fn foreign(datagram: &[u8]) -> Option<Fingerprint> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proof::TokenKeys;
+    use crate::token_proof::TokenKeys;
 
     #[test]
     fn only_the_tokens_holders_announce() {
@@ -82,5 +82,12 @@ mod tests {
         }
         let many = Announcement { addresses: vec![address; ADDRESSES_MAX + 1], ..said };
         assert!(seal(&many, &keys).is_none_or(|bytes| open(&bytes, &keys).is_none()));
+    }
+
+    #[test]
+    fn peer_announcement_format_matches_its_fixtures() {
+        podium_formats::Format::new("peer-announcement", 1)
+            .postcard::<Datagram>("datagram")
+            .check();
     }
 }

@@ -82,7 +82,7 @@ impl Kind {
 }
 
 /// A type frozen for one kind and version.
-pub(crate) trait Frozen: Serialize + DeserializeOwned {
+pub(crate) trait StableFormat: Serialize + DeserializeOwned {
     const KIND: Kind;
     const VERSION: u8;
 }
@@ -141,12 +141,12 @@ impl<'a> Frame<'a> {
         Ok(Self { kind: tags[0], version: tags[1], payload, length: HEAD_BYTES + body_bytes })
     }
 
-    pub(crate) fn is<T: Frozen>(&self) -> bool {
+    pub(crate) fn is<T: StableFormat>(&self) -> bool {
         self.kind == T::KIND as u8 && self.version == T::VERSION
     }
 
     /// Decodes a frame that [`Frame::is`] of this type.
-    pub(crate) fn decode<T: Frozen>(&self) -> Result<T, FormatError> {
+    pub(crate) fn decode<T: StableFormat>(&self) -> Result<T, FormatError> {
         let (kind, version) = (self.kind, self.version);
         if !self.is::<T>() {
             return Err(FormatError::Unknown { kind, version });
@@ -168,7 +168,7 @@ fn little(bytes: &[u8]) -> u32 {
 }
 
 /// Appends the frame of a value.
-pub(crate) fn write<T: Frozen>(value: &T, out: &mut Vec<u8>) {
+pub(crate) fn write<T: StableFormat>(value: &T, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; HEAD_BYTES]);
     out.extend_from_slice(&[T::KIND as u8, T::VERSION]);
@@ -182,7 +182,7 @@ pub(crate) fn write<T: Frozen>(value: &T, out: &mut Vec<u8>) {
 }
 
 /// The frame of a value, alone.
-pub(crate) fn to_vec<T: Frozen>(value: &T) -> Vec<u8> {
+pub(crate) fn to_vec<T: StableFormat>(value: &T) -> Vec<u8> {
     let mut out = Vec::new();
     write(value, &mut out);
     out
@@ -190,7 +190,7 @@ pub(crate) fn to_vec<T: Frozen>(value: &T) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{FormatError, Frame, to_vec};
+    use super::*;
     use crate::format::v1::{Position, Vote};
 
     fn vote() -> Vote {
@@ -221,13 +221,50 @@ mod tests {
     #[test]
     fn another_kind_is_not_decoded() {
         #[derive(serde::Serialize, serde::Deserialize, Debug)]
-        struct Newer(Position);
-        impl super::Frozen for Newer {
+        struct NewerFormat(Position);
+        impl super::StableFormat for NewerFormat {
             const KIND: super::Kind = super::Kind::Vote;
             const VERSION: u8 = 9;
         }
-        let bytes = to_vec(&Newer(Position { term: 1, index: 2 }));
+        let bytes = to_vec(&NewerFormat(Position { term: 1, index: 2 }));
         let error = Frame::read(&bytes).unwrap().decode::<Vote>().unwrap_err();
         assert_eq!(error, FormatError::Unknown { kind: 16, version: 9 });
+    }
+
+    #[test]
+    fn store_files_format_matches_its_fixtures() {
+        podium_formats::Format::new("store-files", crate::FeatureLevel::SUPPORTED.0)
+            .postcard::<v1::Segment>("segment-1")
+            .postcard::<v1::Entry>("entry-1")
+            .postcard::<v1::Truncate>("truncate-1")
+            .postcard::<v1::Reset>("reset-1")
+            .postcard::<v1::Committed>("committed-1")
+            .postcard::<v1::Vote>("vote-1")
+            .postcard::<v1::Damage>("damage-1")
+            .postcard::<v1::SnapshotHead>("snapshot-head-1")
+            .postcard::<v1::SnapshotRecords>("snapshot-records-1")
+            .postcard::<v1::SnapshotOutcomes>("snapshot-outcomes-1")
+            .postcard::<v1::SnapshotEnd>("snapshot-end-1")
+            .postcard::<v2::Entry>("entry-2")
+            .postcard::<v3::Entry>("entry-3")
+            .postcard::<v3::Content>("content-3")
+            .postcard::<v3::EncryptionHeader>("encrypted-3")
+            .postcard::<v3::Keys>("keys-3")
+            .check();
+    }
+
+    #[test]
+    fn peer_store_format_matches_its_fixtures() {
+        podium_formats::Format::new("peer-store", 2)
+            .postcard::<v1::AppendRequest>("append-request-1")
+            .postcard::<v1::VoteRequest>("vote-request-1")
+            .postcard::<v1::SnapshotPart>("snapshot-part-1")
+            .postcard::<v1::ReadIndexRequest>("read-index-request-1")
+            .postcard::<v1::ForwardRequest>("forward-request-1")
+            .postcard::<v1::TransferRequest>("transfer-request-1")
+            .postcard::<v1::Reply>("reply-1")
+            .postcard::<v2::AppendRequest>("append-request-2")
+            .postcard::<v2::ForwardRequest>("forward-request-2")
+            .check();
     }
 }

@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{Machine, read_config};
+use super::{MachineArgs, read_config};
 use crate::cluster::objects::{list, text};
 use crate::connect::{Api, api};
 use crate::{output, progress};
@@ -23,17 +23,17 @@ const LOOK: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    machine: Machine,
-    /// The new config.
+    machine: MachineArgs,
+    /// New machine config file.
     #[arg(long, short)]
     file: PathBuf,
-    /// Only say what would change, or why not.
+    /// Validate the config and show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
-    /// After so many seconds the machine goes back, unless it was seen to work.
+    /// Seconds after which the machine reverts an unconfirmed config.
     #[arg(long, default_value_t = 40)]
     timeout: u64,
-    /// Keep it although the machine reaches less than before: no router, no resolver, a mirror that is down.
+    /// Keep the config even if a router, DNS server or registry mirror becomes unreachable.
     #[arg(long)]
     force: bool,
 }
@@ -45,7 +45,7 @@ struct Config {
 }
 
 impl Config {
-    fn of(dir: &Path, machine: &Machine) -> anyhow::Result<Self> {
+    fn of(dir: &Path, machine: &MachineArgs) -> anyhow::Result<Self> {
         Ok(Self { api: machine.at.api(dir)?, path: format!("{}/config", machine.path()) })
     }
 
@@ -60,13 +60,13 @@ impl Config {
 }
 
 /// Prints it.
-pub(super) fn show(dir: &Path, machine: &Machine) -> anyhow::Result<()> {
+pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let config = Config::of(dir, machine)?.look()?;
     output::tell(&config, text(&config, "/text"))
 }
 
 /// Keeps the one that is in force.
-pub(super) fn confirm(dir: &Path, machine: &Machine) -> anyhow::Result<()> {
+pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let config = Config::of(dir, machine)?;
     let now = config.look()?;
     if let Some(undone) = now["undone"].as_str() {

@@ -1,8 +1,8 @@
 use podium_api::authentication::client_certificate::{AdminKey, user_of};
 use podium_api::authentication::person::PEOPLE;
+use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::patch::Patch;
 use podium_api::pipeline::{Config, ReadOptions, WriteOptions};
-use podium_api::seams::{SystemClock, SystemIds};
 use podium_api::{Status, Target};
 use podium_store::{EphemeralStore, StoreHandle as _};
 use rcgen::{CertificateParams, DnType, KeyPair};
@@ -23,7 +23,7 @@ struct Cluster {
 impl Cluster {
     async fn new() -> Self {
         let store = EphemeralStore::default();
-        let authority = Arc::new(Authority::obtain(&store).await.expect("an authority"));
+        let authority = Arc::new(CertificateAuthority::obtain(&store).await.expect("an authority"));
         let clock = Arc::new(SystemClock::default());
         let api = Arc::new(store.clone());
         let pipeline = Pipeline::new(api, clock, Arc::new(SystemIds), Config::default());
@@ -54,7 +54,7 @@ impl Cluster {
         pipeline.patch(&User::admin(), &target, &patch, &options).await.expect("approved");
         let prefix = ObjectKey::prefix(&resources::CERTIFICATE_SIGNING_REQUESTS, None);
         let records = self.store.local().range(&prefix).cloned().collect();
-        assert!(self.signer.settle_all(&News::All(records)).await);
+        assert!(self.signer.settle_all(&InformerEvent::All(records)).await);
         let (user, target) = (User::admin(), self.target("jane"));
         let read = pipeline.get(&user, &target, &ReadOptions::default()).await;
         read.expect("there").value()
@@ -101,7 +101,11 @@ async fn an_approved_request_becomes_a_certificate_of_the_cluster() {
     assert!(left > CLIENT_LIFE - time::Duration::HOUR && left <= CLIENT_LIFE, "{left}");
     // As the API's servers look at it.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = auth::certificate::ClientVerifier::new(authority, AdminKey(vec![1]), provider);
+    let verifier = authentication::client_certificate::ClientVerifier::new(
+        authority,
+        AdminKey(vec![1]),
+        provider,
+    );
     let now = rustls::pki_types::UnixTime::now();
     let verifier = verifier.expect("a verifier");
     rustls::server::danger::ClientCertVerifier::verify_client_cert(&*verifier, &der, &[], now)
@@ -111,21 +115,29 @@ async fn an_approved_request_becomes_a_certificate_of_the_cluster() {
 #[tokio::test]
 async fn nobody_becomes_a_node_or_an_administrator_by_a_request() {
     let usages = ["client auth"];
-    let masters = request_of("jane", auth::MASTERS);
+    let masters = request_of("jane", authentication::MASTERS);
     let refused = Cluster::new().await.request(CLIENT_SIGNER, &masters, &usages).await;
     assert_eq!(refused.expect_err("it is not even taken").code, 403);
     for (signer, group, why) in [
-        (CLIENT_SIGNER, auth::NODES, "nobody is given the group system:nodes by a request"),
-        (CLIENT_SIGNER, auth::INTERNAL, "nobody is given the group podium:internal by a request"),
+        (
+            CLIENT_SIGNER,
+            authentication::NODES,
+            "nobody is given the group system:nodes by a request",
+        ),
+        (
+            CLIENT_SIGNER,
+            authentication::INTERNAL,
+            "nobody is given the group podium:internal by a request",
+        ),
         (CLIENT_SIGNER, PEOPLE, "nobody is given the group podium:people by a request"),
         (
             NODE_SIGNERS[0],
-            auth::NODES,
+            authentication::NODES,
             "nodes of Podium have their certificates by their identity keys",
         ),
         (
             NODE_SIGNERS[1],
-            auth::NODES,
+            authentication::NODES,
             "nodes of Podium have their certificates by their identity keys",
         ),
     ] {

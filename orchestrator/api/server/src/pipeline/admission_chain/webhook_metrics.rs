@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use podium_telemetry::{Histogram, Page, Series};
+use podium_telemetry::{Exposition, Histogram, Series};
 
 use super::Operation;
 
@@ -17,13 +17,13 @@ pub(crate) enum WebhookResult {
 
 /// See the module.
 #[derive(Debug)]
-pub struct WebhookCalls {
+pub struct WebhookMetrics {
     times: Series<4, Histogram>,
     rejections: Series<4, u64>,
     passed_over: Series<2, u64>,
 }
 
-impl Default for WebhookCalls {
+impl Default for WebhookMetrics {
     fn default() -> Self {
         Self {
             times: Series::new(["name", "operation", "rejected", "type"]),
@@ -33,7 +33,7 @@ impl Default for WebhookCalls {
     }
 }
 
-impl WebhookCalls {
+impl WebhookMetrics {
     pub(crate) fn note(
         &self,
         name: &str,
@@ -61,13 +61,21 @@ impl WebhookCalls {
         self.times.change([name, operation, rejected, kind], |times| times.note(time, 1));
     }
 
-    pub(crate) fn write(&self, page: &mut Page) {
-        let name = |rest| format!("apiserver_admission_webhook_{rest}");
-        page.histogram(&name("admission_duration_seconds"), "How long webhooks took.");
+    pub(crate) fn write(&self, page: &mut Exposition) {
+        page.histogram(
+            "apiserver_admission_webhook_admission_duration_seconds",
+            "How long webhooks took.",
+        );
         self.times.each(|labels, times| page.times(labels, times));
-        page.counter(&name("rejection_count"), "Requests that they have refused, or failed.");
+        page.counter(
+            "apiserver_admission_webhook_rejection_count",
+            "Requests that they have refused, or failed.",
+        );
         self.rejections.each(|labels, count| page.count(labels, *count));
-        page.counter(&name("fail_open_count"), "How often one has failed and was passed over.");
+        page.counter(
+            "apiserver_admission_webhook_fail_open_count",
+            "How often one has failed and was passed over.",
+        );
         self.passed_over.each(|labels, count| page.count(labels, *count));
     }
 }
