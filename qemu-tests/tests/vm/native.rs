@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::layout::Layout;
-use podium_local_cluster::links::{self, End, LinkFault};
+use podium_local_cluster::links::{self, LinkEnd, LinkFault};
 use podium_local_cluster::{ClusterOptions, Provider};
 use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, blank, image, podium, refused};
 use podium_qemu_tests::tools::Tool;
@@ -138,7 +138,8 @@ fn traffic_uses_the_bridge(rig: &mut Rig) -> anyhow::Result<()> {
         Ok(frames() - before)
     };
     ensure!(switched_frames(rig)? < 2_000);
-    let path = links::Path { from: End::Machine(0), to: Some(End::Machine(1)), one_way: true };
+    let path =
+        links::Path { from: LinkEnd::Machine(0), to: Some(LinkEnd::Machine(1)), one_way: true };
     rig.cluster.change_links(&LinkFault::Loss(path, 1))?;
     ensure!(switched_frames(rig)? > 20_000);
     rig.cluster.change_links(&LinkFault::Heal(None))?;

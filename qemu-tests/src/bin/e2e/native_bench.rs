@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use podium_client::conditions::is_ready;
-use podium_client::https::Https;
+use podium_client::https::HttpsClient;
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::{Cluster, ClusterOptions, Provider};
 use podium_qemu_tests::scenario::{Rig, blank};
@@ -68,7 +68,7 @@ fn pod_spec(node: Option<&str>) -> Value {
 }
 
 /// The time from the create request to the watch event that shows the pod Ready.
-fn start_pod(api: &Https, name: &str, node: Option<&str>) -> anyhow::Result<Duration> {
+fn start_pod(api: &HttpsClient, name: &str, node: Option<&str>) -> anyhow::Result<Duration> {
     let path = format!("{PODS}?watch=true&timeoutSeconds=60&fieldSelector=metadata.name={name}");
     let mut events = api.session()?.watch(&path)?.ok().context("the watch was rejected")?;
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": pod_spec(node)});
