@@ -1,8 +1,8 @@
-//! The pages of `docs/tasks`, typed as they stand into a shell with the real `podium` and kubectl. `make campaign ONLY=pages MINUTES=0`
-//! runs it.
+//! Documentation test: runs the shell blocks of `docs/guides` with the real `podium` and kubectl
+//! (`make campaign ONLY=docs MINUTES=0`).
 //!
-//! All pages have one cluster of three machines, which `podium up` makes as it does for a reader: it is called `demo`, in a folder that
-//! looks like a checkout. A page that fails stops no other, so none may need what another leaves.
+//! The guides share the three-machine cluster `demo`, in a directory that looks like a checkout. A guide may also start a
+//! cluster named `drill`, which is deleted after it. A failed guide does not stop the run, so guides must be independent.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -18,33 +18,54 @@ use podium_qemu_tests::scenario::{image, project};
 use podium_qemu_tests::tools::Tool;
 use podium_tidy::markdown::{self, DocPage, TASKS};
 
-/// It finds the cluster as a stranger does, so its times are his.
+/// Runs on the untouched cluster, so that its timings are those of a new user.
 const FIRST: &str = "first-application";
-/// It switches a machine off, and leaves it so if it fails.
-const LAST: &str = "repair";
-/// What `make up FORWARD=8080:30080` runs, as the pages ask for it, but offline.
-const UP: [&str; 4] = ["up", "--offline", "--forward", "8080:30080"];
-/// An emulated cluster takes half of that to see that a machine is gone. Each promise that is broken costs all of it.
+/// Leaves a machine powered off if it fails.
+const LAST: &str = "replace-machine";
+/// Guides that need replicated volumes or UEFI, which the native provider lacks.
+const QEMU_ONLY: [&str; 2] = ["database", "upgrade"];
+/// The port forwards that the guides assume.
+const FORWARDS: [&str; 4] = ["--forward", "8080:30080", "--forward", "8443:443"];
+/// The `openssl` arguments in tls-ingress.md.
+const CERTIFICATE: &str = "req -x509 -newkey rsa:2048 -nodes -days 30 -keyout tls.key -out tls.crt \
+    -subj /CN=web.example.org -addext subjectAltName=DNS:web.example.org";
+/// Timeout for a command's expected output. An emulated cluster needs half of it to detect a lost machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Runs the commands of the pages.
+/// Run the commands in the guides.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Only these pages, as `repair`.
+    /// Run only these guides, such as `backup`.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
+    /// Use the native provider (needs root) and skip the guides that need QEMU.
+    #[arg(long)]
+    native: bool,
 }
 
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
-    let pages = chosen(&arguments.only)?;
+    let mut pages = chosen(&arguments.only)?;
+    pages.retain(|page| !arguments.native || !QEMU_ONLY.contains(&name(page)));
+    ensure!(!pages.is_empty(), "no guide to run in {TASKS}");
+    let up = ["up", "--offline", "--provider", if arguments.native { "native" } else { "qemu" }];
+    let up_command = format!("podium {} ", up.join(" "));
+    for block in pages.iter_mut().flat_map(|page| &mut page.blocks) {
+        block.text = block.text.replace("podium up ", &up_command);
+    }
     let checkout = Checkout::make()?;
     let started = Instant::now();
-    print!("{}", checkout.podium(&UP)?);
-    println!("podium {}: {:.1}s", UP.join(" "), started.elapsed().as_secs_f64());
-    let reader = checkout.reader()?;
-    let failed: Vec<&str> = pages.iter().filter(|page| !is_true(&reader, page)).map(name).collect();
-    println!("{} pages, with the boot: {:.1}s", pages.len(), started.elapsed().as_secs_f64());
-    ensure!(failed.is_empty(), "{}\nnot true: {}", checkout.consoles(), failed.join(", "));
+    print!("{}", checkout.podium(&[up, FORWARDS].concat())?);
+    println!("podium {}: {:.1}s", up.join(" "), started.elapsed().as_secs_f64());
+    let runner = checkout.runner()?;
+    let mut failed = Vec::new();
+    for page in &pages {
+        if !passes(&runner, page) {
+            failed.push(name(page));
+        }
+        checkout.delete_drill()?;
+    }
+    println!("{} guides, including boot: {:.1}s", pages.len(), started.elapsed().as_secs_f64());
+    ensure!(failed.is_empty(), "{}\nfailed guides: {}", checkout.consoles(), failed.join(", "));
     Ok(())
 }
 
@@ -63,18 +84,18 @@ fn name(page: &DocPage) -> &str {
     page.path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default()
 }
 
-/// Prints the seconds of each command, and those since the top of the page.
-fn is_true(reader: &DocRunner, page: &DocPage) -> bool {
+/// Runs a guide, printing each command's duration and the running total.
+fn passes(runner: &DocRunner, page: &DocPage) -> bool {
     println!("\n{}", page.path.display());
     let started = Instant::now();
-    let followed = reader.follow(page, |step, took| {
+    let followed = runner.follow(page, |step, took| {
         let (took, since) = (took.as_secs_f64(), started.elapsed().as_secs_f64());
         println!("{took:7.1}s {since:7.1}s  {}", step.command.lines().next().unwrap_or_default());
     });
-    followed.inspect_err(|error| println!("NOT TRUE: {error:#}")).is_ok()
+    followed.inspect_err(|error| println!("FAILED: {error:#}")).is_ok()
 }
 
-/// What a reader has after `make image`. Its cluster ends with it.
+/// A directory that looks like a checkout after `make image`. Dropping it stops its cluster.
 struct Checkout {
     folder: PathBuf,
     podium: PathBuf,
@@ -84,11 +105,12 @@ impl Checkout {
     fn make() -> anyhow::Result<Self> {
         let project = project().canonicalize()?;
         let podium =
-            std::env::var_os("PODIUM").context("PODIUM names the program (make sets it)")?;
+            std::env::var_os("PODIUM").context("set PODIUM to the path of the CLI binary")?;
         let (folder, cache) = (project.join(".podium/pages"), project.join(".podium/cache"));
         let checkout = Self { folder: folder.clone(), podium: Path::new(&podium).canonicalize()? };
         if folder.exists() {
-            // A run that was killed has left its cluster on.
+            // A killed run leaves its clusters running.
+            checkout.delete_drill()?;
             checkout.podium(&["down", "--force"])?;
             std::fs::remove_dir_all(&folder)?;
         }
@@ -99,13 +121,24 @@ impl Checkout {
         symlink(kubectl.get_program(), folder.join("bin/kubectl"))?;
         symlink(&checkout.podium, folder.join("bin/podium"))?;
         symlink(project.join("examples"), folder.join("examples"))?;
+        symlink(project.join("image"), folder.join("image"))?;
         symlink(image()?.canonicalize()?, folder.join(".podium/image"))?;
         symlink(&cache, folder.join(".podium/cache"))?;
-        // In the place of `docker build` and `docker save` in own-image.md.
+        // Stands in for `docker build` and `docker save` in own-image.md.
         let mut own = content::labelled(&cache, "shop/hello", "shop")?;
         own.command = vec!["echo", "Hello from my image"];
         own.write_archive("docker.io/shop/hello:1", &folder.join("hello.tar"))?;
+        let mut openssl = Command::new("openssl");
+        openssl.args(CERTIFICATE.split_whitespace()).current_dir(&folder);
+        debian::run(openssl)?;
         Ok(checkout)
+    }
+
+    fn delete_drill(&self) -> anyhow::Result<()> {
+        if self.folder.join(".podium/clusters/drill").exists() {
+            self.podium(&["down", "--name", "drill", "--force", "--delete"])?;
+        }
+        Ok(())
     }
 
     fn podium(&self, arguments: &[&str]) -> anyhow::Result<String> {
@@ -115,8 +148,8 @@ impl Checkout {
         Ok(String::from_utf8(debian::run(command)?)?)
     }
 
-    /// He has a home of his own: no page reads or changes the kubeconfig of who runs this.
-    fn reader(&self) -> anyhow::Result<DocRunner> {
+    /// Uses a separate home directory, so that no guide reads or changes the user's kubeconfig.
+    fn runner(&self) -> anyhow::Result<DocRunner> {
         let others = std::env::var_os("PATH").unwrap_or_default();
         let path = [self.folder.join("bin")].into_iter().chain(std::env::split_paths(&others));
         let environment = vec![
@@ -124,7 +157,7 @@ impl Checkout {
             ("HOME", self.folder.clone().into()),
             ("PODIUM_DIR", ".podium".into()),
             ("KUBECONFIG", self.folder.join(".podium/clusters/demo/kubeconfig").into()),
-            ("no_proxy", "127.0.0.1".into()),
+            ("no_proxy", "127.0.0.1,web.example.org".into()),
         ];
         Ok(DocRunner { folder: self.folder.clone(), environment, patience: PATIENCE })
     }
@@ -141,7 +174,7 @@ impl Checkout {
 impl Drop for Checkout {
     fn drop(&mut self) {
         if let Err(error) = self.podium(&["down", "--force"]) {
-            eprintln!("the cluster in {} may be on: {error:#}", self.folder.display());
+            eprintln!("the cluster in {} may still be running: {error:#}", self.folder.display());
         }
     }
 }
