@@ -1,4 +1,4 @@
-# A pod that finds its bytes again, in a volume of the default class: docs/volumes.md.
+# A StatefulSet with a persistent volume of the default StorageClass. See docs/concepts/volumes.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

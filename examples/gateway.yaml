@@ -1,4 +1,4 @@
-# The Service of web.yaml under the name web.example.org, on port 80 of every machine; what was under /old has moved. See docs/gateway.md.
+# Routes web.example.org on port 80 to the Service in web.yaml, and redirects /old to /. See docs/concepts/gateway.md.
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata:

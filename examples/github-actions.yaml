@@ -1,7 +1,7 @@
-# A cluster for a project's tests: .github/workflows/test.yaml. docs/testing.md says more.
-# actionlint has read it; it has never run at GitHub.
+# Runs tests on a local cluster. Save as .github/workflows/test.yaml. See docs/getting-started/test-clusters.md.
+# Checked with actionlint, but never run on GitHub.
 #
-# It needs the variable PODIUM_RELEASE, the address of a release's folder, and that release's key in the repository as ci/podium.pub.
+# Set the variable PODIUM_RELEASE to the URL of a release directory, and commit the release's public key as ci/podium.pub.
 name: test
 on: [push, pull_request]
 permissions:

@@ -1,8 +1,8 @@
-# A cluster for a project's tests: .gitlab-ci.yml. docs/testing.md says more.
-# It has never run at GitLab.
+# Runs tests on a local cluster. Save as .gitlab-ci.yml. See docs/getting-started/test-clusters.md.
+# Never run on GitLab.
 #
-# It needs the variable PODIUM_RELEASE, the address of a release's folder, and that release's key in the repository as ci/podium.pub.
-# The job of the cluster needs no privileges: without /dev/kvm its machines are emulated.
+# Set the variable PODIUM_RELEASE to the URL of a release directory, and commit the release's public key as ci/podium.pub.
+# The cluster job needs no privileges: without /dev/kvm, QEMU uses emulation.
 stages: [build, test]
 
 application:

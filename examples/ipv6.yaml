@@ -1,4 +1,4 @@
-# Gives a cluster IPv6 beside IPv4, while it runs: docs/networks.md. Choose ranges that nothing else on your network has.
+# Enables IPv4/IPv6 dual-stack on a running cluster. Choose ranges unused on your network. See docs/concepts/networking.md.
 apiVersion: networking.k8s.io/v1
 kind: ServiceCIDR
 metadata:

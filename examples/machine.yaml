@@ -1,7 +1,7 @@
-# The config of every machine of a cluster that runs an application from its first boot: three machines boot with this
-# file, and nobody has to type a command.
+# Machine config for a cluster that deploys an application at bootstrap. All three machines boot with this file.
+# To create your own, run this command and add `manifests` to the generated config:
 #
-#   podium cluster new --name shop --expect 3     makes one with secrets of its own; `manifests` is then added to it
+#   podium cluster new --name shop --expect 3
 #
 # The token and the key below are examples: never use them.
 apiVersion: podium.dev/v1
@@ -11,7 +11,7 @@ cluster:
   token: AAECAwQFBgcICQoLDA0ODw
   adminKey: MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw==
   expect: 3
-  # Made once, when the cluster has formed. It is a text, so that it can be copied from and to files for kubectl.
+  # Applied once, at bootstrap. The value is a string, so kubectl manifests can be pasted in.
   manifests: |
     apiVersion: v1
     kind: Service

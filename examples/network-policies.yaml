@@ -1,4 +1,4 @@
-# In the namespace `shop`, nothing comes or goes but this: all look names up, and `web` reaches the port `data` of `db`.
+# Default deny for the namespace `shop`. Allows only DNS, and traffic from `web` to the `data` port of `db`.
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop}

@@ -1,4 +1,4 @@
-# Room for 16,384 nodes in a cluster whose config has the usual podCIDR, 10.244.0.0/16. See docs/networks.md.
+# Expands the default podCIDR, 10.244.0.0/16, to 16,384 node subnets. See docs/concepts/networking.md.
 apiVersion: podium.dev/v1
 kind: PodNetwork
 metadata:

@@ -1,10 +1,10 @@
-# One Redis server and the name by which other pods reach it.
+# A single Redis server and its Service.
 #
 #   kubectl apply -f examples/redis.yaml
 #   kubectl rollout status deployment/redis-master
 #   kubectl exec deploy/redis-master -- redis-cli ping
 #
-# The server keeps nothing on disk: a replaced pod starts empty.
+# Persistence is off: a replacement pod starts empty.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,7 +14,7 @@ metadata:
     role: master
     tier: backend
 spec:
-  # Every pod with these labels that is ready gets connections to the service's address.
+  # The Service routes to ready pods with these labels.
   selector:
     app: redis
     role: master
@@ -33,7 +33,7 @@ metadata:
     role: master
     tier: backend
 spec:
-  # Several servers behind one name would each hold different data.
+  # Additional replicas would each hold different data.
   replicas: 1
   selector:
     matchLabels:
@@ -49,9 +49,9 @@ spec:
     spec:
       containers:
         - name: master
-          # The rig's registry answers for k8s.gcr.io.
+          # A local cluster's registry serves this image.
           image: k8s.gcr.io/redis:e2e
-          # What the scheduler sets aside; there is no limit.
+          # Requests for scheduling; no limits.
           resources:
             requests:
               cpu: 100m

@@ -1,4 +1,4 @@
-# A pod that finds its bytes again on another machine, when its own is lost: docs/replicated-volumes.md.
+# A StatefulSet whose volume fails over when its machine is lost. See docs/concepts/replicated-volumes.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

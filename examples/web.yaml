@@ -1,4 +1,4 @@
-# A web server in two copies, and a port of every machine that leads to them; docs/tasks/first-application.md goes through it.
+# A web server with two replicas and a NodePort Service. See docs/guides/first-application.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -11,7 +11,7 @@ spec:
     metadata:
       labels: {app: web}
     spec:
-      # This server has nothing to finish, and does not hear that it is to end.
+      # The server ignores SIGTERM and needs no graceful shutdown.
       terminationGracePeriodSeconds: 3
       containers:
         - name: web
@@ -21,7 +21,7 @@ spec:
             - {name: GREETING, value: Hello}
           ports:
             - containerPort: 8080
-          # A pod gets requests, and an update goes on, when this succeeds.
+          # Traffic and rolling updates wait for this probe.
           readinessProbe:
             tcpSocket: {port: 8080}
             periodSeconds: 1
@@ -34,5 +34,5 @@ spec:
   type: NodePort
   selector: {app: web}
   ports:
-    # Pods ask `web`, port 80; everybody else asks any machine, port 30080.
+    # Pods connect to web:80. External clients connect to port 30080 of any node.
     - {port: 80, targetPort: 8080, nodePort: 30080}

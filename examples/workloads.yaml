@@ -1,4 +1,4 @@
-# A workload of each kind that is no Deployment; docs/workloads.md goes through them.
+# A StatefulSet, a DaemonSet and a CronJob. See docs/concepts/workloads.md.
 #
 #   kubectl apply -f examples/workloads.yaml
 #   kubectl rollout status statefulset/member
@@ -8,7 +8,7 @@ kind: Service
 metadata:
   name: members
 spec:
-  # No address of its own: it gives each pod a name, as member-0.members.
+  # Headless Service: gives each pod a DNS name, such as member-0.members.
   clusterIP: None
   selector: {app: member}
 ---
@@ -38,7 +38,7 @@ spec:
         - name: server
           image: busybox
           imagePullPolicy: IfNotPresent
-          # Answers /hostname with its name.
+          # Serves the pod's name at /hostname.
           command: [httpd, -f, -p, "8080", -h, /etc]
 ---
 apiVersion: apps/v1
@@ -57,7 +57,7 @@ spec:
         - name: census
           image: busybox
           imagePullPolicy: IfNotPresent
-          # Where a log shipper would read.
+          # Lists the directory that a log shipper would read.
           command: [sh, -c, "while ls /logs; do sleep 600; done"]
           volumeMounts:
             - {name: logs, mountPath: /logs, readOnly: true}
@@ -74,7 +74,7 @@ spec:
   timeZone: Europe/Berlin
   jobTemplate:
     spec:
-      # A pod for each member.
+      # One pod per StatefulSet replica.
       completionMode: Indexed
       completions: 2
       parallelism: 2
@@ -82,7 +82,7 @@ spec:
         spec:
           restartPolicy: Never
           initContainers:
-            # A sidecar: it is up before the work begins, and is ended when that is done.
+            # Sidecar: starts before the main container and is stopped after it exits.
             - name: helper
               restartPolicy: Always
               image: busybox

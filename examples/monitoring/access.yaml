@@ -1,4 +1,4 @@
-# What a Prometheus needs for prometheus.yaml: to find voters and nodes, and to read their metrics.
+# RBAC for prometheus.yaml: service discovery and read access to metrics.
 apiVersion: v1
 kind: Namespace
 metadata: {name: monitoring}

@@ -1,9 +1,9 @@
-# For a Prometheus in the cluster, with the ServiceAccount of access.yaml. The jobs have the names that kube-prometheus gives them.
+# Config for an in-cluster Prometheus that uses the ServiceAccount in access.yaml. Job names match kube-prometheus.
 global:
   scrape_interval: 30s
 
 scrape_configs:
-# Each voter: its API, its store, and the scheduler.
+# API server, store and scheduler metrics of each voter.
 - job_name: apiserver
   scheme: https
   tls_config: &tls
@@ -14,7 +14,7 @@ scrape_configs:
   relabel_configs:
   - {action: keep, source_labels: [__meta_kubernetes_endpointslice_name], regex: kubernetes}
 
-# Each node, by way of any voter: what runs on it.
+# Node agent (kubelet) metrics, through the API server proxy.
 - job_name: kubelet
   scheme: https
   tls_config: *tls
@@ -26,7 +26,7 @@ scrape_configs:
   - {target_label: node, source_labels: [__meta_kubernetes_node_name]}
   - {target_label: metrics_path, replacement: /metrics}
 
-# What its pods and containers use.
+# Resource usage of pods and containers.
 - job_name: cadvisor
   scheme: https
   tls_config: *tls
@@ -39,7 +39,7 @@ scrape_configs:
   - {target_label: job, replacement: kubelet}
   - {target_label: metrics_path, replacement: /metrics/cadvisor}
 
-# Its machine.
+# Host metrics.
 - job_name: node-exporter
   scheme: https
   tls_config: *tls
@@ -50,7 +50,7 @@ scrape_configs:
   - {target_label: __metrics_path__, source_labels: [__meta_kubernetes_node_name], replacement: /api/v1/nodes/$1/proxy/metrics/node}
   - {target_label: node, source_labels: [__meta_kubernetes_node_name]}
 
-# Its name server.
+# Cluster DNS metrics.
 - job_name: coredns
   scheme: https
   tls_config: *tls
