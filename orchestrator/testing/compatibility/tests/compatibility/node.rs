@@ -1,10 +1,14 @@
-//! Node-local state: pod records, the image store and the flight recorder.
+//! Node-local state: keys, pod records, the image store and the flight recorder.
 
 use std::fs;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use podium_compatibility::Fixture;
+use podium_dataplane::overlay::PrivateKey;
 use podium_images::{Config, Images, Reference};
 use podium_init::flight_recorder;
+use podium_peer::NodeKey;
 use podium_pod_lifecycle::PodRecord;
 use podium_shim_protocol::record;
 use serde_json::json;
@@ -68,5 +72,19 @@ fn flight_recorder_has_reported_log() {
         let reported: Vec<&str> = log.filter(|line| line.starts_with('[')).collect();
         assert!(reported.len() > 10);
         assert_eq!(recorded[..reported.len()], reported);
+    }
+}
+
+#[test]
+fn machine_keys_match_reported_public_keys() {
+    for fixture in Fixture::all() {
+        let spec = &fixture.report["objects"]["/apis/podium.dev/v1/machines/n1"]["spec"];
+        let identity = fs::read(fixture.path("identity/node.key")).expect("read the key");
+        let identity = NodeKey::from_pkcs8(&identity).expect("the identity key decodes");
+        assert_eq!(spec["identityKey"], STANDARD.encode(identity.public()));
+        let overlay =
+            fs::read_to_string(fixture.path("identity/overlay.key")).expect("read the key");
+        let overlay: PrivateKey = overlay.trim().parse().expect("the WireGuard key decodes");
+        assert_eq!(spec["publicKey"], overlay.public().to_string());
     }
 }

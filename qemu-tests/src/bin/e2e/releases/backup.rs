@@ -8,8 +8,9 @@ use super::objects::{Objects, PER_POD};
 use super::release::text;
 use super::{Release, application};
 
-/// Resources that describe machines, which a restore replaces.
-const PER_MACHINE: [&str; 4] = ["nodes", "machines", "csinodes", "csistoragecapacities"];
+/// Resources of which a restore keeps the new cluster's objects.
+const PER_MACHINE: [&str; 6] =
+    ["clustertrustbundles", "jointokens", "nodes", "machines", "csinodes", "csistoragecapacities"];
 
 pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
     let options = old.new_cluster("upgrade-backup")?.with_workers(1);
