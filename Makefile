@@ -1,4 +1,4 @@
-# Podium's commands. `make up` and `make test` are all that a fresh Debian 12 with git, make and stable Rust needs.
+# Build, run and test Podium. `make up` and `make test` work on a fresh Debian 12 with git, make and stable Rust.
 
 NODES ?= 3
 MEMORY ?= 512
@@ -6,9 +6,9 @@ NAME ?= demo
 SEED ?= 1
 STEPS ?= 3000
 SEEDS ?= 66
-# Random seeds, in addition. `make long` sets this; `make test` gives the same result for the same commit.
+# Number of additional random seeds. `make long` sets this; `make test` gives the same result for the same commit.
 FRESH ?= 0
-# With fewer, what is promised for 99 of 100 cases would be asked of all.
+# Seeds per node-loss guarantee. With fewer, a 99th-percentile bound would apply to every case.
 LOSSES ?= 106
 MINUTES ?= 60
 # The previous release, 0.1.0.
@@ -23,18 +23,18 @@ release bench scale soak: BUILD_PROFILE = dist
 # Cargo's output directory for that profile.
 RELEASE = $(shell cargo metadata --format-version 1 --no-deps --offline 2>/dev/null | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/$(TARGET)/$(BUILD_PROFILE)
 PODIUM = $(RELEASE)/podium
-# A copy of the image, so that a build while a cluster runs does not change what it boots.
+# Clusters boot a copy of the image, so that a rebuild does not affect a running cluster.
 IMAGE = .podium/image
 RELEASED = .podium/release
 
-# What building, running and testing take from Debian. The rig unpacks what else it runs (a registry, Redis) by itself.
+# Debian packages. The test harness unpacks its other tools (a registry, Redis) itself.
 BUILD_PACKAGES = ca-certificates gcc libc6-dev libelf-dev libseccomp-dev pkg-config zlib1g-dev e2fsprogs
 RUN_PACKAGES = ovmf qemu-system-x86 skopeo
-# For media, other forms of disks, and Secure Boot; and a TPM to try it with.
+# Installation media, disk image formats, Secure Boot signing and a software TPM.
 METAL_PACKAGES = openssl qemu-utils sbsigntool swtpm xorriso
-# To look at the web page. A Node.js from elsewhere brings its own npm.
+# Dashboard tests. Node.js installed from another source includes its own npm.
 BROWSER_PACKAGES = chromium fonts-inter $(if $(shell command -v npm),,npm)
-# A router and an NFS server that others have written.
+# A third-party BGP router and NFS server, for interoperability tests.
 PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs
 RELEASE_PACKAGES = qemu-utils xorriso
 TEST_PACKAGES = $(RELEASE_PACKAGES) openssl busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip swtpm systemd-boot-efi umoci zstd
@@ -56,15 +56,15 @@ mkdir -p .podium; printf '%-6s %5d s of %5d s, %5d CPU-seconds%s\n' $(1) $$took 
 endef
 STAGES = .podium/stages
 
-# What the image ships, and every test there is. Cargo chooses a dependency's features by what is built together, so whatever names
-# these sets finds the crates of the stage before it, and whatever names one crate builds them again.
+# The shipped binaries, and all tests. Cargo unifies features across the packages of one build, so commands that use these sets
+# reuse the previous stage's artifacts, while a command that selects a single crate rebuilds its dependencies.
 PROGRAMS = --profile $(BUILD_PROFILE) --locked -p podium -p podium-init -p podium-node -p podium-shim
 TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
-# Those that need mistakes made on purpose.
+# Tests that need injected bugs.
 PLANTED = binary(planted) + test(planted::)
-# What `make long` runs and the gate does not: with these it does not end in 90 minutes on the slowest machines that it is run on.
+# Tests that are too slow for CI. `make long` runs them.
 LONG = test(extended::)
-# Clippy is the compiler, and more: what it has looked at can be run, and is compiled once.
+# Uses Clippy as the compiler, so that linting and testing share one build.
 CLIPPY = RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings__CLIPPY_HACKERY__
 
 # install: missing packages only, so that a machine that has all of them needs neither root nor a network.
@@ -77,18 +77,18 @@ endef
 
 .PHONY: help up down image release test lint lint-scripts native unit update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
-	@echo "make up      boot a cluster in QEMU           (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 opens a nodePort; DISK=100G; OFFLINE=1)"
-	@echo "make down    shut it down"
-	@echo "make image   build the OS image into $(IMAGE)"
-	@echo "make release all that is published, in $(RELEASED) (PODIUM_RELEASE_KEY=FILE, or THROW_AWAY=1)"
-	@echo "make test    everything that CI checks"
-	@echo "make long    the scenarios, planted bugs and seeds that CI has no time for"
-	@echo "make upgrade-test  upgrade from an earlier commit (FROM=$(FROM); PARTS=rolling,backup,disks,module)"
-	@echo "make campaign  look for mistakes for an hour (MINUTES=$(MINUTES))"
-	@echo "make bench   measure the figures of docs/benchmarks.md again"
-	@echo "make scale   the control plane under hollow nodes (NODES=100,1000,5000,10000 MEMBERS=1)"
-	@echo "make soak    three members under changes and faults, for two hours"
-	@echo "make sim     repeat one simulated run          (SEED=$(SEED) STEPS=$(STEPS))"
+	@echo "make up            boot a cluster in QEMU (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 DISK=100G OFFLINE=1)"
+	@echo "make down          shut the cluster down"
+	@echo "make image         build the OS image in $(IMAGE)"
+	@echo "make release       build a signed release in $(RELEASED) (PODIUM_RELEASE_KEY=FILE or THROW_AWAY=1)"
+	@echo "make test          run everything that CI runs; see docs/internals/testing.md"
+	@echo "make long          run the tests and seeds that are too slow for CI"
+	@echo "make upgrade-test  test an upgrade from an earlier commit (FROM=$(FROM) PARTS=rolling,backup,disks,module)"
+	@echo "make campaign      run the extended test suites (MINUTES=$(MINUTES))"
+	@echo "make bench         run the benchmarks of docs/reference/benchmarks.md"
+	@echo "make scale         load-test the control plane with hollow nodes (NODES=100,1000,5000,10000 MEMBERS=1)"
+	@echo "make soak          run three control-plane members under load and faults for two hours"
+	@echo "make sim           replay one simulator seed (SEED=$(SEED) STEPS=$(STEPS))"
 
 up: image run-deps
 	$(PODIUM) up --name $(NAME) --nodes $(NODES) --memory $(MEMORY) $(addprefix --forward ,$(FORWARD)) \
@@ -97,11 +97,11 @@ up: image run-deps
 down:
 	$(PODIUM) down --name $(NAME)
 
-# What a package source has dropped is said, and the newest of the series taken.
+# If a locked package is no longer available, this reports it and uses the newest version of the same series.
 image: programs
 	$(PODIUM) image build --allow-newer --out $(IMAGE)
 
-# From exactly what is locked, for virtual machines and for metal. URL: where the folder will be on the web. See docs/releases.md.
+# Builds the VM and bare-metal images from the locked packages. URL is the download location. See docs/internals/releases.md.
 release:
 	@[ -n "$${PODIUM_RELEASE_KEY}$(THROW_AWAY)" ] || { echo "A release is signed: PODIUM_RELEASE_KEY holds a key of 'podium image key'," \
 	"or names its file. To try it without one: make release THROW_AWAY=1" >&2; exit 2; }
@@ -131,7 +131,7 @@ test: test-deps
 	@$(MAKE) --no-print-directory --jobs=2 unit-stage image-stage
 	@$(MAKE) --no-print-directory --jobs=2 --keep-going e2e-stage sim-stage; code=$$?; cat $(STAGES); exit $$code
 
-# Tests often wait: what only computes, and has no time to keep, has what they leave of the processors.
+# Tests spend much of their time waiting. The CPU-bound stages have no deadlines, so they run alongside at the lowest priority.
 unit-stage:
 	$(call stage,unit,$(MAKE) --no-print-directory unit)
 
@@ -146,7 +146,7 @@ sim-stage:
 
 lint: test-deps lint-scripts
 	cargo fmt --all --check
-	@# The list of kinds names these files by a macro, so that cargo does not know them.
+	@# A macro declares these modules, so `cargo fmt` does not find them.
 	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/api/types/src/kinds/*.rs")
 	$(CLIPPY) cargo build $(TESTS) --examples
 
@@ -176,19 +176,19 @@ $(LINTERS)/eslint.config.cjs:
 	echo 'const {browser, node} = require("globals");' \
 	'module.exports = [require("@eslint/js").configs.recommended, {languageOptions: {globals: {...browser, ...node}}}];' > $@
 
-# Licences, sources and known holes of what is linked.
-# Debian has no package of the checker; conda-forge has, and compiling it takes minutes.
+# Checks the licences, sources and security advisories of dependencies.
+# Debian does not package cargo-deny, and compiling it takes minutes, so conda-forge is tried first.
 deny: export PATH := $(PATH):$(abspath .podium/cache/deny/bin)
 deny:
 	@command -v cargo-deny >/dev/null || micromamba create -qy -p $(abspath .podium/cache/deny) -c conda-forge cargo-deny 2>/dev/null || \
 	cargo install --locked --debug cargo-deny
-	@# It reads the crates of all systems, and a build has fetched those of this one.
+	@# cargo-deny reads the crates of all platforms, but a build fetches only those of the target.
 	cargo fetch --locked --quiet
 	cargo deny --offline --locked check bans licenses sources
-	@# The advisory database is checked where this machine has a copy of it.
+	@# Advisories are checked only if there is a local copy of the database.
 	@if [ -d "$${CARGO_HOME:-$$HOME/.cargo}/advisory-dbs" ]; then cargo deny --offline --locked check advisories; fi
 
-# Namespaces and control groups need root; tests that need them run as root or fail. Those of mirrors run in `vm`.
+# Tests that use namespaces and cgroups fail without root. The RAID 1 tests run in `make vm`.
 unit: test-deps
 	$(AS_ROOT) $(CLIPPY) \
 	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
@@ -201,11 +201,11 @@ sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
 	$(if $(filter command%,$(origin NODES)),--nodes $(NODES)) $(if $(LOAD),--load $(LOAD)) $(if $(BUG),--bug $(BUG))
 
-# One seed of one of the guarantees about lost machines, which docs/simulator.md names.
+# Replays one seed of a node-loss guarantee: docs/internals/simulator.md.
 loss:
 	cargo run --release --locked -p podium-sim -- loss --seeds 1 --first $(SEED) $(if $(GUARANTEE),--guarantee $(GUARANTEE))
 
-# With the programs, which have most of its crates.
+# Built together with the shipped binaries, which share most of its dependencies.
 simulator: build-deps
 	cargo build $(PROGRAMS) -p podium-sim
 
@@ -215,15 +215,15 @@ sim-all: simulator
 	$(RELEASE)/podium-sim run --load claims --nodes 3 --seeds 3
 	$(RELEASE)/podium-sim volumes --seeds 1200 --fresh $$((30 * $(FRESH)))
 
-# Each of them is run for each of the guarantees.
+# Runs every seed against every node-loss guarantee.
 loss-all: simulator
 	$(RELEASE)/podium-sim loss --seeds $(LOSSES) --fresh $(FRESH)
 
-# Mistakes that are made on purpose, each of which must be found. Only tests are built with them, and no program that ships.
+# Checks that the tests detect every injected bug. Shipped binaries are built without the `planted-bugs` feature.
 planted:
 	$(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '($(PLANTED)) - ($(LONG))'
 
-# A crate's test program, to be run on the shipped kernel: it has what the host's may lack.
+# program: a crate and a test. Prints the path of a test binary that runs in a VM, because the host's kernel may lack features.
 program = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format json | \
 	sed -n '/$(1)/s|.*"executable":"\([^"]*/$(2)-[^"]*\)".*|\1|p')
 
@@ -238,7 +238,7 @@ vm: test-deps
 	PODIUM_DATAPLANE_TESTS=$(call program,podium-dataplane,kernel) PODIUM_MIRROR_TESTS=$(call program,podium-disks,mirror) \
 	$(call e2e,package(podium-qemu-tests) - $(LONG))
 
-# Only those on the native provider.
+# Only the end-to-end tests that use the native provider.
 native: test-deps
 	$(call e2e,$(NATIVE) - $(LONG))
 
@@ -254,7 +254,7 @@ upgrade-test: image test-deps
 	PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) cargo run --locked -p podium-qemu-tests --bin podium-e2e -- \
 	release-upgrade --from $(FROM) $(if $(PARTS),--parts $(PARTS))
 
-# Forty minutes on a machine that does nothing else; a busy one gives figures that mean nothing. PARTS=boot,store for some.
+# Takes about 40 minutes and needs an idle host. PARTS=boot,store selects benchmarks.
 bench: image test-deps
 	$(call install,nginx-light wrk dnsperf crun)
 	cargo build $(PROGRAMS) -p podium-sim
@@ -263,7 +263,7 @@ bench: image test-deps
 	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
 
-# What is too long for `make test`, for an hour: docs/campaigns.md. ONLY=seeds,cuts for some.
+# Runs the extended suites for MINUTES: docs/internals/extended-suites.md. ONLY=seeds,cuts selects suites.
 campaign: simulator image test-deps
 	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) curl)
 	$(call install,$(BROWSER_PACKAGES))
@@ -271,11 +271,11 @@ campaign: simulator image test-deps
 	PODIUM=$(PODIUM) $(RELEASE)/../debug/podium-e2e campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
 	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
 
-# One of the parsers of bytes from outside, for libFuzzer, for some minutes: SEED says which, and where it begins.
-# What tells the fuzzer which way a run took is in stable Rust; nothing else of it is in the programs that ship.
-# libc is linked first: libFuzzer's own `memcmp` would ask a dynamic linker for the real one, and there is none.
+# Fuzzes one parser of untrusted input with libFuzzer for MINUTES. SEED selects the parser and seeds the fuzzer.
+# The coverage instrumentation works on stable Rust. Shipped binaries contain no fuzzing code.
+# libc is linked first: libFuzzer's `memcmp` interceptor needs a dynamic linker, and the binary is static.
 FUZZ = .podium/fuzz
-# What has led it somewhere new is kept for each parser, so that its minutes add up.
+# Each parser's corpus persists between runs.
 CORPUS = $(FUZZ)/corpus/$$(($(SEED) % $$(grep -c 'seeds: seeds::' qemu-tests/fuzz/src/lib.rs)))
 fuzz: build-deps
 	$(call install,g++)
@@ -286,13 +286,13 @@ fuzz: build-deps
 	PODIUM_FUZZ=$(SEED) PODIUM_FUZZ_SEEDS=$(CORPUS) $(FUZZ)/target/$(TARGET)/release/podium-fuzz $(CORPUS) -verbosity=0 -print_final_stats=1 \
 	-seed=$(SEED) -max_total_time=$$(($(MINUTES) * 60)) -timeout=10 -rss_limit_mb=1024 -artifact_prefix=$(FUZZ)/found/ 2>&1
 
-# The control plane under hollow nodes, over the wire: docs/scale.md. STORIES=pods,death for less than all.
+# Load-tests the control plane with hollow nodes: docs/internals/scale.md. STORIES=pods,death selects scenarios.
 scale: build-deps
 	cargo run --profile $(BUILD_PROFILE) --locked -p podium-scale -- $(if $(filter command%,$(origin NODES)),--nodes $(NODES)) \
 	$(if $(MEMBERS),--members $(MEMBERS)) $(if $(FACTOR),--factor $(FACTOR)) \
 	$(if $(PODS),--pods $(PODS)) $(if $(STORIES),--stories $(STORIES)) $(if $(DEADLINE),--deadline $(DEADLINE))
 
-# Three members under changes and faults, for two hours or MINUTES: docs/soak.md. Several SEEDs may run side by side.
+# Soak-tests three members for two hours, or MINUTES: docs/internals/soak.md. Different SEEDs can run concurrently.
 soak: build-deps
 	cargo run --release --locked -p podium-scale -- soak $(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
